@@ -7,7 +7,7 @@ OUT ?=
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup run test test-all seeds-quick simulate check bench bench-full docs dist clean
+.PHONY: setup run test test-all seeds-quick simulate check guard bench bench-full docs dist clean
 
 setup: $(READY)
 
@@ -42,6 +42,9 @@ check: $(READY)
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
+
+guard: $(READY)
+	$(BIN)/python -m benchmarks.guard $(or $(BASE),HEAD)
 
 bench: $(READY)
 	$(BIN)/python -m benchmarks.suite --out $(or $(OUT),bench.json)

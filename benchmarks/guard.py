@@ -1,0 +1,254 @@
+"""Check that a refactoring changed no result: `make guard BASE=REVISION`.
+
+Small versions of all shipped scenarios and of their variants are run by the working tree and by
+another revision or checkout. Model tensors, event digests, summaries and report text are compared.
+
+python -m benchmarks.guard BASE [--only PATTERN] [--no-variants] [--compare models digest ...]
+"""
+
+from __future__ import annotations
+
+import argparse
+import difflib
+import hashlib
+import html
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import yaml
+from safetensors.numpy import load_file
+
+ROOT = Path(__file__).resolve().parents[1]
+CACHE = ROOT / ".cache" / "guard"
+ASPECTS = ("models", "digest", "summary", "report")
+# Upper limits by key, wherever the key stands, so that renamed sections are still found.
+LIMITS = {"rounds": 4, "steps": 2, "epochs": 1, "max_patients": 12, "slices": 4}
+FILE_SOURCE_LIMITS = {"size": 64}
+PATIENTS_PER_TWIN = 5
+MIN_PATIENTS = 24
+SHOWN_DIFF_LINES = 12
+WALL_TIME = re.compile(r"(?<=wall time\n)[\d:]+|[\d:]+(?= wall)")
+
+# One process runs all scenarios of a checkout, because importing torch takes longer than a run.
+DRIVER = """
+import json, sys
+from p2pftl.cli.main import app
+for arguments in json.load(sys.stdin):
+    print("$ p2pftl", *arguments, flush=True)
+    app(arguments, standalone_mode=False)
+"""
+
+Results = dict[str, dict[str, str]]  # run -> aspect -> text
+
+
+def shrink_scenario(document: dict[str, Any]) -> dict[str, Any]:
+    """Return a scenario with less data and training that spans the same virtual time.
+
+    Scripted incidents therefore still fall within the run.
+    """
+    topology = document["topology"]
+    twins = topology.get("twins") or len(topology.get("names", ())) or 12
+    patients = max(MIN_PATIENTS, PATIENTS_PER_TWIN * twins)
+    if document["data"]["use"] == "domains":
+        patients = MIN_PATIENTS
+    limits = LIMITS | {"patients": patients, "min_patients": 2}
+    small: dict[str, Any] = _apply_limits(document, limits)
+    for key, section in document.items():
+        if isinstance(section, dict) and "seconds_per_sample" in section:
+            steps = section.get("steps", 1) / small[key].get("steps", 1)
+            small[key]["seconds_per_sample"] *= steps * document["rounds"] / small["rounds"]
+    return small
+
+
+def _apply_limits(value: Any, limits: Mapping[str, int]) -> Any:
+    if not isinstance(value, dict):
+        return value
+    if "path" in value or "manifest" in value:
+        limits = {**limits, **FILE_SOURCE_LIMITS}
+    return {
+        key: min(part, limits[key])
+        if key in limits and isinstance(part, int)
+        else _apply_limits(part, limits)
+        for key, part in value.items()
+    }
+
+
+def _anchor_data_paths(text: str, folder: Path) -> str | None:
+    """Make the paths that leave the repository absolute; return None if one does not exist."""
+    paths = {found: (folder / found).resolve() for found in re.findall(r"\.\./[\w./-]+", text)}
+    outside = {found: path for found, path in paths.items() if not path.is_relative_to(ROOT)}
+    if not all(path.exists() for path in outside.values()):
+        return None
+    return re.sub(r"\.\./[\w./-]+", lambda match: str(outside.get(match[0], match[0])), text)
+
+
+def prepare_runs(checkout: Path, *, variants: bool) -> Iterator[tuple[str, list[str]]]:
+    """Shrink the scenarios of a copied checkout in place; yield each run's name and arguments."""
+    for path in sorted((checkout / "scenarios").rglob("*.yaml")):
+        relative = path.relative_to(checkout)
+        name = str(relative.relative_to("scenarios").with_suffix(""))
+        text = _anchor_data_paths(path.read_text("utf-8"), ROOT / relative.parent)
+        if text is None:
+            print(f"skipped {name}: its data are not here")
+            continue
+        document = shrink_scenario({"seed": 1, **yaml.safe_load(text)})
+        path.write_text(yaml.safe_dump(document, sort_keys=False), "utf-8")
+        yield name, [str(relative)]
+        for variant in document.get("variants", ()) if variants else ():
+            yield f"{name}:{variant}", [str(relative), "--variant", variant]
+
+
+def read_run(folder: Path) -> dict[str, str]:
+    """Return each aspect of a run as text, without wall times and package versions."""
+    summary = json.loads((folder / "summary.json").read_text("utf-8"))
+    digest = summary.pop("digest")
+    del summary["wall_seconds"], summary["versions"]
+    # The metadata of a model file hold the event digest, so only the tensors are hashed.
+    models = sorted(_hash_tensors(file) for file in folder.rglob("*.safetensors"))
+    pages = "\n".join(_extract_text(page) for page in sorted(folder.rglob("*.html")))
+    return {
+        "models": "\n".join(models),
+        "digest": digest,
+        "summary": json.dumps(summary, indent=1, sort_keys=True),
+        "report": pages.replace(digest, "DIGEST"),
+    }
+
+
+def _hash_tensors(file: Path) -> str:
+    tensors = load_file(file)
+    content = b"".join(tensors[name].tobytes() for name in sorted(tensors))
+    return f"{file.name} {hashlib.sha256(content).hexdigest()}"
+
+
+def _extract_text(page: Path) -> str:
+    markup = re.sub(r"<(style|script).*?</\1>", "", page.read_text("utf-8"), flags=re.DOTALL)
+    lines = (" ".join(html.unescape(part).split()) for part in re.split(r"<[^>]+>", markup))
+    return WALL_TIME.sub("WALL", "\n".join(line for line in lines if line))
+
+
+def copy_checkout(source: str, target: Path) -> None:
+    """Copy the files of a checkout's folder, or of a git revision of this repository."""
+    if not Path(source).is_dir():
+        archive = target.with_suffix(".tar")
+        _git(ROOT, "archive", "--output", str(archive), source)
+        with tarfile.open(archive) as files:
+            files.extractall(target, filter="data")
+        return
+    for name in _git(Path(source), "ls-files", "-co", "--exclude-standard").splitlines():
+        if (file := Path(source, name)).is_file():
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, target / name)
+
+
+def _git(folder: Path, *arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], cwd=folder, text=True).strip()
+
+
+def run_checkout(source: str, *, only: str, variants: bool) -> Results:
+    """Run the scenarios of a checkout or revision with its own code; stop if one cannot run."""
+    with tempfile.TemporaryDirectory() as name:
+        checkout, packages = Path(name, "checkout"), Path(name, "packages")
+        copy_checkout(source, checkout)
+        # Policies are entry points, so each checkout needs its own installed metadata.
+        install = ["install", "--no-deps", "--no-build-isolation", "--target", packages, checkout]
+        subprocess.run([sys.executable, "-m", "pip", *install], check=True, capture_output=True)
+        prepared = prepare_runs(checkout, variants=variants)
+        runs = {run: arguments for run, arguments in prepared if re.search(only, run)}
+        commands = [
+            ["run", *arguments, "--executor", "local", "--quiet", "--out", f"runs/{run}"]
+            for run, arguments in runs.items()
+        ]
+        # A shared cache of synthetic images would hide changes of their generator.
+        variables = {"PYTHONPATH": str(packages), "P2PFTL_CACHE": str(Path(name, "cache"))}
+        log = subprocess.run(
+            [sys.executable, "-P", "-c", DRIVER],
+            input=json.dumps(commands),
+            cwd=checkout,
+            env=os.environ | variables | {"OMP_NUM_THREADS": "1"},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        ).stdout
+        failed = [run for run in runs if not (checkout / "runs" / run / "summary.json").exists()]
+        if failed:
+            parts = [part for part in log.split("$ p2pftl") if "\ndigest " not in part]
+            sys.exit(f"{source}: {len(failed)} runs failed{'$ p2pftl'.join(parts)}")
+        return {
+            run: {
+                aspect: text.replace(name, "TMP")
+                for aspect, text in read_run(checkout / "runs" / run).items()
+            }
+            for run in runs
+        }
+
+
+def collect_results(source: str, *, only: str, variants: bool) -> Results:
+    """Run a checkout or revision; the results of a revision are cached in `.cache/guard`."""
+    if Path(source).is_dir():
+        return run_checkout(source, only=only, variants=variants)
+    key = [
+        _git(ROOT, "rev-parse", f"{source}^{{tree}}"),
+        only,
+        variants,
+        Path(__file__).read_text(),
+    ]
+    file = CACHE / f"{hashlib.sha256(json.dumps(key).encode()).hexdigest()[:16]}.json"
+    if not file.exists():
+        results = run_checkout(source, only=only, variants=variants)
+        CACHE.mkdir(parents=True, exist_ok=True)
+        file.write_text(json.dumps(results), "utf-8")
+    cached: Results = json.loads(file.read_text("utf-8"))
+    return cached
+
+
+def find_differences(before: Results, after: Results, aspects: Sequence[str]) -> Iterator[str]:
+    """Yield a description of each difference. A renamed run is recognised by its models."""
+    removed = {run: before[run] for run in before if run not in after}
+    for run, new in after.items():
+        renamed = (name for name, old in removed.items() if old["models"] == new["models"])
+        old = before.get(run) or removed.pop(next(renamed, ""), None)
+        if old is None:
+            yield f"{run}: new run"
+            continue
+        for aspect in aspects:
+            if old[aspect] != new[aspect]:
+                lines = difflib.unified_diff(old[aspect].split("\n"), new[aspect].split("\n"), n=0)
+                changed = [line[:200] for line in list(lines)[2:] if not line.startswith("@@")]
+                yield "\n    ".join([f"{run}: {aspect} changed", *changed[:SHOWN_DIFF_LINES]])
+    yield from (f"{run}: run is gone" for run in removed)
+
+
+def main() -> None:
+    """Print all differences; the exit code is 1 if there are any."""
+    options = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    options.add_argument("base", help="git revision, or folder of another checkout")
+    options.add_argument("new", nargs="?", default=str(ROOT), help="default: the working tree")
+    options.add_argument("--only", default="", metavar="PATTERN", help="runs to keep, by name")
+    options.add_argument("--no-variants", dest="variants", action="store_false")
+    options.add_argument("--compare", nargs="+", choices=ASPECTS, default=ASPECTS)
+    chosen = options.parse_args()
+    with ThreadPoolExecutor(2) as pool:
+        before, after = pool.map(
+            lambda source: collect_results(source, only=chosen.only, variants=chosen.variants),
+            (chosen.base, chosen.new),
+        )
+    if not after:
+        options.error(f"no run matches {chosen.only}")
+    differences = list(find_differences(before, after, chosen.compare))
+    verdict = f"{len(differences)} differences" if differences else "the same"
+    print(*differences, f"{len(after)} runs; {', '.join(chosen.compare)}: {verdict}", sep="\n")
+    sys.exit(bool(differences))
+
+
+if __name__ == "__main__":
+    main()
