@@ -35,7 +35,7 @@ seeds-quick: $(READY)
 	$(BIN)/python docs/figures.py
 
 simulate: $(READY)
-	$(BIN)/python -m tests.simulation $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(FIRST),--first $(FIRST))
+	$(BIN)/python -m tests.fault_simulator $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(FIRST),--first $(FIRST))
 
 check: $(READY)
 	$(BIN)/ruff check .

@@ -27,13 +27,6 @@ from typing import Any
 import numpy as np
 
 from benchmarks.results import save
-from p2pftl.gossip.aggregators import WeightedMean
-from p2pftl.gossip.codecs import Dense
-from p2pftl.gossip.interfaces import Pace
-from p2pftl.gossip.keys import KeyStore
-from p2pftl.gossip.mixing import Metropolis
-from p2pftl.gossip.pace import Asynchronous, Synchronous
-from p2pftl.gossip.partners import AllNeighbours
 from p2pftl.learning.interfaces import (
     CurrentData,
     FitResult,
@@ -41,15 +34,22 @@ from p2pftl.learning.interfaces import (
     RoundWorkload,
     Teacher,
 )
-from p2pftl.observe.record import EventRecorder
-from p2pftl.observe.summary import RunSummary
 from p2pftl.params import ParameterLayout, Vector
-from p2pftl.participants.event_queue import Participant
-from p2pftl.participants.settings import ProtocolSettings
+from p2pftl.protocol.event_queue import Participant
+from p2pftl.protocol.interfaces import Pace
+from p2pftl.protocol.security.keys import KeyStore
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.results.record import EventRecorder
+from p2pftl.results.summary import RunSummary
 from p2pftl.rng import make_generator
-from p2pftl.swarm.checkpoint_store import CheckpointStore
-from p2pftl.swarm.conductor import Conductor
-from p2pftl.swarm.local import LocalSwarm
+from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.local import LocalSwarm
+from p2pftl.strategies.aggregators import WeightedMean
+from p2pftl.strategies.codecs import Dense
+from p2pftl.strategies.mixing import Metropolis
+from p2pftl.strategies.pace import Asynchronous, Synchronous
+from p2pftl.strategies.partners import AllNeighbours
 from p2pftl.world.links import Link
 from p2pftl.world.topologies import Epidemic, Ring
 from p2pftl.world.world import World
@@ -120,7 +120,7 @@ class Recruiter:
     keys: KeyStore
 
     def __call__(self, name: str) -> Participant:
-        from p2pftl.participants.twin import Twin
+        from p2pftl.protocol.twin import Twin
 
         about = {
             "train": 10,

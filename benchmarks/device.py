@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.results import save
-from p2pftl.device.faults import ScheduledFault
-from p2pftl.device.fleet import FLEET_SCANNERS
-from p2pftl.device.log import DeviceLog
-from p2pftl.device.simulation_config import SimulationConfig
-from p2pftl.device.simulator import SimulatedScanner
+from p2pftl.scanner.simulator.config import SimulationConfig
+from p2pftl.scanner.simulator.device import SimulatedScanner
+from p2pftl.scanner.simulator.faults import ScheduledFault
+from p2pftl.scanner.simulator.fleet import FLEET_SCANNERS
+from p2pftl.scanner.state.log import DeviceLog
 
 DAYS_OF_A_MONTH = 365 / 12
 

@@ -20,11 +20,11 @@ from typing import Any
 import numpy as np
 
 from benchmarks.results import save
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import FeatureCache, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
 from p2pftl.learning.transfer import Head
 from p2pftl.params import Vector
 from p2pftl.tasks.classification.task import ClassificationTask

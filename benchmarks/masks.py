@@ -17,10 +17,17 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from p2pftl.events import FrameSent
-from p2pftl.gossip.keys import KeyStore
-from p2pftl.gossip.masks import Masks, View, ViewMember, decode_sum, encode_fixed_point, mask_values
 from p2pftl.params import ParameterLayout
-from p2pftl.scenario.mask_audit import audit_topology
+from p2pftl.protocol.secure_aggregation.pairwise import (
+    Masks,
+    View,
+    ViewMember,
+    decode_sum,
+    encode_fixed_point,
+    mask_values,
+)
+from p2pftl.protocol.security.keys import KeyStore
+from p2pftl.scenario.rank_audit import audit_topology
 from p2pftl.scenario.topology_file import read_topology
 from p2pftl.world.topologies import Complete
 from tests.toys import Pull, play, toy

@@ -16,7 +16,7 @@ import yaml
 from benchmarks.watch import Watched, watch
 from benchmarks.workload import Workload
 from p2pftl.events import Event, FitStarted, FrameSent, RoundDone, RunFinished, RunPlanned
-from p2pftl.observe.record import EVENTS_FILE, read_events
+from p2pftl.results.record import EVENTS_FILE, read_events
 
 GIGABYTE = 1e9
 TIMED, SIZED = 0.5, 1.0  # seconds between samples of processor time, and of memory

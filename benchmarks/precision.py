@@ -25,13 +25,13 @@ from torch.nn.functional import cross_entropy
 
 from benchmarks.nets import Normalised
 from benchmarks.results import save
-from p2pftl.imaging.cohort import Cohort
-from p2pftl.learning.backbones import build_network
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Backbone, Compute, Precision, Recipe
 from p2pftl.learning.metrics import score_model
-from p2pftl.learning.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.backbones import build_network
+from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.precision import detect_bf16_instructions, resolve_compute
 from p2pftl.learning.optimizer import FlatOptimizer
-from p2pftl.learning.precision import detect_bf16_instructions, resolve_compute
 from p2pftl.learning.training import fit_model
 from p2pftl.learning.transfer import Full
 

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 
 from benchmarks.results import save
-from p2pftl.imaging.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.config import Compute, ModelSpec, Recipe
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.torch_setup import prepare_torch

@@ -28,14 +28,14 @@ import yaml
 from benchmarks.results import save
 from benchmarks.workload import Workload, scenario, write_noise
 from p2pftl.events import FrameSent
-from p2pftl.gossip.frames import hash_payload
-from p2pftl.gossip.sealing import FrameSealer
-from p2pftl.gossip.signing import FrameSigner
+from p2pftl.protocol.security.encryption import FrameSealer
+from p2pftl.protocol.security.signing import FrameSigner
+from p2pftl.protocol.transport.messages import hash_payload
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.swarm.checkpoint_store import CheckpointStore
-from p2pftl.swarm.conductor import Conductor
-from p2pftl.swarm.local import LocalSwarm
+from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.local import LocalSwarm
 
 CASES = {
     "compact, ring of 4": (Workload("M1", 4), "ring"),

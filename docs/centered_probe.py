@@ -20,10 +20,10 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from torchvision.models import squeezenet1_1
 
-from p2pftl.imaging.cohort import Cohort
-from p2pftl.imaging.images import Images
-from p2pftl.learning.backbones import IMAGENET_MEAN, IMAGENET_STD
-from p2pftl.learning.models import Normalise
+from p2pftl.data.cohort import Cohort
+from p2pftl.data.sources.images import Images
+from p2pftl.learning.networks.backbones import IMAGENET_MEAN, IMAGENET_STD
+from p2pftl.learning.networks.models import Normalise
 
 LEVELS = {2: 64, 5: 128, 8: 256, 10: 384, 12: 512}  # layer of SqueezeNet: its channels
 WIDTH = sum(LEVELS.values())

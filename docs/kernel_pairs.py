@@ -16,7 +16,7 @@ import pydicom
 from numpy.lib.stride_tricks import sliding_window_view
 from scipy import ndimage
 
-from p2pftl.imaging.emphysema import compute_emphysema_index, segment_lungs
+from p2pftl.data.emphysema import compute_emphysema_index, segment_lungs
 
 PAIRS = {"Philips": ("B", "L"), "Siemens": ("B40f", "B70f")}
 RADIUS = 3  # of the filter, pixels

@@ -85,7 +85,7 @@ def convert_page(path: str, text: str) -> tuple[str, set[str]]:
     linked = set()
 
     def convert(match: re.Match[str]) -> str:
-        if match["fence"]:  # what follows the language is meant for tests/test_docs.py
+        if match["fence"]:  # what follows the language is meant for tests/project/test_docs.py
             return match["fence"] + match["language"] + match["code"]
         if not match["path"]:
             return match[0]

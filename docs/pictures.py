@@ -20,8 +20,8 @@ from PIL import Image
 from rich._export_format import CONSOLE_SVG_FORMAT
 from rich.console import Console
 
-from p2pftl.observe import record
-from p2pftl.observe.live import LiveDisplay
+from p2pftl.report.terminal.live import LiveDisplay
+from p2pftl.results import record
 
 HERE = Path(__file__).parent
 WIDTH, HEIGHT = 126, 22  # cells

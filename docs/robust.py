@@ -19,7 +19,7 @@ from statistics import fmean
 from typing import Any
 
 import p2pftl
-from p2pftl.observe.summary import SUMMARY_FILE, compute_confidence_interval
+from p2pftl.results.summary import SUMMARY_FILE, compute_confidence_interval
 
 SCENARIOS = Path(__file__).parents[1] / "scenarios"
 BASE: dict[str, Any] = {  # what every run of every study changes in its scenario

@@ -20,10 +20,10 @@ from types import SimpleNamespace
 
 from pictures import photograph
 
-from p2pftl.compare import charts
-from p2pftl.compare.chart_data import CURVE_AXES
-from p2pftl.compare.run_results import RunResult, collect_run_result
-from p2pftl.observe import record
+from p2pftl.compare.analysis.run_results import RunResult, collect_run_result
+from p2pftl.compare.output import charts
+from p2pftl.compare.output.chart_data import CURVE_AXES
+from p2pftl.results import record
 
 WIDTH, PANEL, CURVES_HEIGHT = 1200, 380, 380  # pixels
 FAULTS = {"absent": "% of twins absent", "outage": "% of rounds without server", "cut": "links cut"}
@@ -131,7 +131,7 @@ def draw_faults(folder: Path, _: Sequence[str]) -> tuple[list[str], list[str], i
 
 def save_picture(panels: Sequence[str], legend: Sequence[str], height: int, out: Path) -> None:
     """Photograph SVG panels side by side, below their legend."""
-    style = files("p2pftl.observe").joinpath("report.css").read_text(encoding="utf-8")
+    style = files("p2pftl.report").joinpath("report.css").read_text(encoding="utf-8")
     key = charts.draw_legend({name: index for index, name in enumerate(legend)}) if legend else ""
     figures = "".join(f'<figure style="width:{PANEL}px">{panel}</figure>' for panel in panels)
     with tempfile.TemporaryDirectory() as folder:

@@ -23,16 +23,16 @@ from pictures import photograph
 from PIL import Image
 from scipy import stats
 
-from p2pftl.imaging.acquisition import simulate_acquisition
-from p2pftl.imaging.anatomy.render import RenderRequest, render_patient
-from p2pftl.imaging.emphysema import EMPHYSEMA_HU, compute_emphysema_index, segment_lungs
-from p2pftl.observe import record
-from p2pftl.observe.history import build_history
-from p2pftl.observe.html import make_label, make_path, make_svg, make_tag
-from p2pftl.observe.trust import DAYS_BEFORE, DayCurve, Recovery, list_recoveries
-from p2pftl.observe.trust_section import draw_trust_axes
+from p2pftl.data.emphysema import EMPHYSEMA_HU, compute_emphysema_index, segment_lungs
+from p2pftl.report.html import make_label, make_path, make_svg, make_tag
+from p2pftl.report.pages.recovery_section import draw_trust_axes
+from p2pftl.results import record
+from p2pftl.results.history import build_history
+from p2pftl.results.recovery import DAYS_BEFORE, DayCurve, Recovery, list_recoveries
 from p2pftl.rng import make_generator
 from p2pftl.scenario.load import load_scenario
+from p2pftl.synthetic.acquisition import simulate_acquisition
+from p2pftl.synthetic.anatomy.render import RenderRequest, render_patient
 
 SCENARIO = Path(__file__).parents[1] / "scenarios" / "upgrade.yaml"
 SEEDS = (1, 2, 3)
@@ -159,7 +159,7 @@ def write_page(study: Mapping[str, Sequence[Recovery]], page: Path) -> None:
         ),
         265: draw_errors(study, average_other_twins, "The other three scanners", 265),
     }
-    style = files("p2pftl.observe").joinpath("report.css").read_text(encoding="utf-8")
+    style = files("p2pftl.report").joinpath("report.css").read_text(encoding="utf-8")
     figures = "".join(f'<div style="width:{width}px">{svg}</div>' for width, svg in panels.items())
     page.write_text(
         f'<!doctype html><meta charset="utf-8"><style>{style}</style><body style="margin:15px">'

@@ -16,18 +16,18 @@ from typing import TYPE_CHECKING, Any, Literal
 from p2pftl import events
 from p2pftl.errors import CheckpointError, UsageError, suggest_name
 from p2pftl.inference import trained_model
-from p2pftl.observe import record
-from p2pftl.observe.figures import Figure, list_figures
-from p2pftl.observe.formatting import format_count
-from p2pftl.observe.html import escape_text, make_html_table
-from p2pftl.observe.narrative import describe_cloud_result, describe_outcome
-from p2pftl.observe.summary import SUMMARY_FILE, read_metrics
 from p2pftl.policy_files import PolicyFile, provide_policy_file
+from p2pftl.report.figures import Figure, list_figures
+from p2pftl.report.html import escape_text, make_html_table
+from p2pftl.report.narrative import describe_cloud_result, describe_outcome
+from p2pftl.results import record
+from p2pftl.results.formatting import format_count
+from p2pftl.results.summary import SUMMARY_FILE, read_metrics
 from p2pftl.runner.run_folder import SCENARIO_FILE, check_outside_scenario, choose_run_path
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.notebook_code import write_module
+from p2pftl.scenario.parsing.yaml_text import Document, parse_yaml, read_document
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.yaml_text import Document, parse_yaml, read_document
 from p2pftl.terminal_text import print_text
 
 if TYPE_CHECKING:

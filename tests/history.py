@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 
 from p2pftl import events
-from p2pftl.gossip.aggregators import WeightedMean
-from p2pftl.gossip.mixing import Metropolis
+from p2pftl.strategies.aggregators import WeightedMean
+from p2pftl.strategies.mixing import Metropolis
 from p2pftl.world.topology import CLOUD
 from tests.toys import Outcome, Toy
 

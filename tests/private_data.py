@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 from torch import nn
 
-from p2pftl.imaging.cohort import Catalogue, Cohort, DataSource, Sample
+from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
 
 
 @dataclass(frozen=True)

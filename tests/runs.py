@@ -24,8 +24,8 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.events import Event
-from p2pftl.observe import record
-from p2pftl.swarm import processes
+from p2pftl.results import record
+from p2pftl.simulation import processes
 
 E = TypeVar("E", bound=Event)
 ROOT = Path(__file__).parents[1]

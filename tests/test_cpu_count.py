@@ -11,7 +11,7 @@ import pytest
 
 import p2pftl
 from p2pftl import cpu_count
-from p2pftl.swarm import ray_cluster
+from p2pftl.simulation.ray import cluster as ray_cluster
 
 
 @pytest.fixture

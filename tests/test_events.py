@@ -13,7 +13,7 @@ import pytest
 
 from p2pftl import events
 from p2pftl.events import EVENT_TYPES, Event, Merged, RunPlanned, Scored, pack_event
-from p2pftl.gossip.pace import Synchronous
+from p2pftl.strategies.pace import Synchronous
 from tests.toys import play, storm
 
 EXAMPLES: dict[Any, Any] = {

@@ -10,23 +10,23 @@ import pytest
 import torch
 
 from p2pftl import events
-from p2pftl.compare.html_report import ComparisonInfo, render_comparison_page
+from p2pftl.compare.analysis.run_results import collect_run_result
+from p2pftl.compare.analysis.table import ComparisonResults
+from p2pftl.compare.output.html_report import ComparisonInfo, render_comparison_page
 from p2pftl.compare.run_matrix import Variant
-from p2pftl.compare.run_results import collect_run_result
-from p2pftl.compare.table import ComparisonResults
 from p2pftl.events import Event
 from p2pftl.learning.calibration import CalibrationError
 from p2pftl.learning.metrics import compute_extra_metrics
 from p2pftl.metrics import Metric, MetricSet
-from p2pftl.observe.live import LiveDisplay
-from p2pftl.observe.record import EventRecorder, compute_event_digest
-from p2pftl.observe.report import write_run_report
-from p2pftl.observe.summary import RunSummary
+from p2pftl.report.pages.run_report import write_run_report
+from p2pftl.report.terminal.live import LiveDisplay
+from p2pftl.results.record import EventRecorder, compute_event_digest
+from p2pftl.results.summary import RunSummary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.tasks.classification.policy import Classification
 from p2pftl.tasks.detection.policy import Detection
 from p2pftl.tasks.encoder.policy import MaskedImages, UniversalEncoder
-from tests.observe.staged import staged
+from tests.report.staged import staged
 
 DISTANCE = Metric("hd95", "boundary distance", higher_is_better=False, is_share=False)
 SEGMENTATION = MetricSet((DISTANCE, Metric("dice", "Dice"), Metric("volume_error")))

@@ -17,7 +17,7 @@ import pytest
 
 from p2pftl import events
 from p2pftl.rng import make_generator
-from tests.imaging import ct_file
+from tests.data import ct_file
 from tests.runs import STORM, Ran, Watched, here, run_in_new_process, write_scenario
 
 PATIENTS, SLICES = 14, 1

@@ -13,13 +13,13 @@ import pytest
 
 import p2pftl
 from p2pftl.events import Event, RunPlanned
-from p2pftl.observe.console_log import PlainDisplay, QuietDisplay
-from p2pftl.observe.live import LiveDisplay
-from p2pftl.observe.plan_view import print_plan
-from p2pftl.observe.terminal_console import TerminalConsole
+from p2pftl.report.terminal.console import TerminalConsole
+from p2pftl.report.terminal.console_log import PlainDisplay, QuietDisplay
+from p2pftl.report.terminal.live import LiveDisplay
+from p2pftl.report.terminal.plan_view import print_plan
 from p2pftl.terminal_text import CONTROL_CHARACTERS, escape_control_characters, print_text
-from tests.observe.staged import CLASSES, staged
-from tests.observe.test_report import recorded, write_report
+from tests.report.pages.test_run_report import recorded, write_report
+from tests.report.staged import CLASSES, staged
 
 EVIL = "\x1b]0;OWNED\x07\x1b[2J\x9b31m\u202e"
 PACKAGE = Path(p2pftl.__file__).parent

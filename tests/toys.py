@@ -13,31 +13,31 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.cloud.fedavg import FedAvg
-from p2pftl.cloud.interfaces import Coordinator
+from p2pftl.data.cohort import Cohort, Sample, Shard
+from p2pftl.data.scanner import Scanner
 from p2pftl.events import Event, pack_event
-from p2pftl.gossip.aggregators import WeightedMean
-from p2pftl.gossip.codecs import Dense
-from p2pftl.gossip.keys import KeyRing, KeyStore
-from p2pftl.gossip.mixing import Metropolis
-from p2pftl.gossip.pace import Synchronous
-from p2pftl.gossip.partners import AllNeighbours
-from p2pftl.gossip.robust import RobustAggregator
-from p2pftl.imaging.cohort import Cohort, Sample, Shard
-from p2pftl.imaging.scanner import Scanner
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, RoundWorkload
-from p2pftl.observe.record import EventDigest
 from p2pftl.params import ParameterLayout, Vector
-from p2pftl.participants.cloud import Cloud
-from p2pftl.participants.event_queue import Message, Participant
-from p2pftl.participants.settings import CloudSettings, ProtocolSettings
+from p2pftl.protocol.cloud import Cloud
+from p2pftl.protocol.cloud_interfaces import Coordinator
+from p2pftl.protocol.event_queue import Message, Participant
+from p2pftl.protocol.security.keys import KeyRing, KeyStore
+from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
 from p2pftl.registry import find_policy, list_policies
+from p2pftl.results.record import EventDigest
 from p2pftl.rng import make_generator
-from p2pftl.swarm.checkpoint_store import CheckpointStore
-from p2pftl.swarm.conductor import Conductor, incident_events
-from p2pftl.swarm.interfaces import MessageDelivered, Swarm
-from p2pftl.swarm.local import LocalSwarm
+from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.conductor import Conductor, incident_events
+from p2pftl.simulation.interfaces import MessageDelivered, Swarm
+from p2pftl.simulation.local import LocalSwarm
+from p2pftl.strategies.aggregators import WeightedMean
+from p2pftl.strategies.codecs import Dense
+from p2pftl.strategies.mixing import Metropolis
+from p2pftl.strategies.pace import Synchronous
+from p2pftl.strategies.partners import AllNeighbours
+from p2pftl.strategies.robust import RobustAggregator
+from p2pftl.strategies.server.fedavg import FedAvg
 from p2pftl.tasks.detection.config import DETECTION_METRICS
 from p2pftl.world.incidents import Crash, Join, Leave, Outage, Partition, SlowLink, SlowScanner
 from p2pftl.world.links import Link
@@ -251,10 +251,10 @@ class Ward:
     seed: int = 1
 
     def __call__(self, name: str) -> Any:
-        from p2pftl.device.simulation_config import Ageing, SimulationConfig
-        from p2pftl.device.simulator import SimulatedScanner
-        from p2pftl.imaging.study_stream import StudyArchive
-        from p2pftl.participants.device_link import DeviceLink
+        from p2pftl.protocol.device_link import DeviceLink
+        from p2pftl.scanner.simulator.config import Ageing, SimulationConfig
+        from p2pftl.scanner.simulator.device import SimulatedScanner
+        from p2pftl.synthetic.study_stream import StudyArchive
 
         rules, scanner = (
             SimulationConfig(day_s=self.day_s, history=25, ageing=Ageing(day_hu=0.2)),
@@ -300,8 +300,8 @@ class Toy:
             object.__setattr__(self, "keys", KeyStore.generate((*self.terms.everyone, CLOUD)))
 
     def __call__(self, name: str) -> Participant:
-        from p2pftl.participants.masked_twin import MaskedTwin
-        from p2pftl.participants.twin import Twin
+        from p2pftl.protocol.secure_twin import MaskedTwin
+        from p2pftl.protocol.twin import Twin
 
         if name == CLOUD:
             task = self.task(self.terms.everyone[0], self.terms.seed, self.rate)

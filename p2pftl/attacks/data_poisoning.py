@@ -10,7 +10,7 @@ import numpy.typing as npt
 from annotated_types import Ge, Interval
 
 from p2pftl.attacks.interfaces import Attack, LiarView
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.params import Vector
 
 Boost = Annotated[float, Interval(ge=1, le=1e6)]

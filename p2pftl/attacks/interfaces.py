@@ -10,11 +10,11 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, MinLen
 
+from p2pftl.data.cohort import Cohort
 from p2pftl.errors import ScenarioError
-from p2pftl.gossip.frames import FrameHeader
-from p2pftl.imaging.cohort import Cohort
 from p2pftl.metrics import Metric
 from p2pftl.params import Vector
+from p2pftl.protocol.transport.messages import FrameHeader
 
 BACKDOOR_SUCCESS = Metric(
     "backdoor_accuracy",

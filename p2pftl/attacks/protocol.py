@@ -8,7 +8,7 @@ from typing import Annotated
 from annotated_types import Ge, Le
 
 from p2pftl.attacks.interfaces import Attack
-from p2pftl.gossip.frames import FrameHeader
+from p2pftl.protocol.transport.messages import FrameHeader
 
 
 @dataclass(frozen=True)

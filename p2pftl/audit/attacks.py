@@ -14,12 +14,12 @@ import numpy as np
 
 from p2pftl.audit.candidates import Candidates, Flags
 from p2pftl.audit.statistics import Scores, compute_likelihood_ratios
-from p2pftl.gossip.partners import NoPartners
 from p2pftl.learning.interfaces import FitDiverged
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.params import Vector, gather_ranges, scatter_ranges
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.scenario.schema import Scenario
+from p2pftl.strategies.partners import NoPartners
 
 LEAST_LOSS = 1e-7  # what float32 leaves of a cross-entropy near 0
 

@@ -10,10 +10,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.learning.dp_sgd import NoiseSource, PrivateFit
 from p2pftl.learning.interfaces import Batch, CurrentData
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
-from p2pftl.learning.privacy import GaussianMechanism, UnitRows
+from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateFit
+from p2pftl.learning.privacy.settings import GaussianMechanism, UnitRows
 from p2pftl.learning.training_loop import (
     Objective,
     RowIndices,

@@ -27,10 +27,10 @@ from p2pftl.audit.statistics import (
     measure_attack,
 )
 from p2pftl.errors import CheckpointError, UsageError
-from p2pftl.learning.privacy import Privacy, group_rows
-from p2pftl.observe.privacy import AUDIT_FILE
-from p2pftl.observe.report import load_report_data, write_run_report
+from p2pftl.learning.privacy.settings import Privacy, group_rows
 from p2pftl.params import Vector
+from p2pftl.report.pages.run_report import load_report_data, write_run_report
+from p2pftl.results.privacy import AUDIT_FILE
 from p2pftl.rng import make_generator
 from p2pftl.runner.checkpoints import check_same_data
 from p2pftl.runner.run_folder import MODELS_FOLDER, SCENARIO_FILE, SOURCE_FOLDER

@@ -33,7 +33,7 @@ def audit(
 
     prepare_torch()  # before anything imports torch
     from p2pftl.audit.run_audit import audit_run
-    from p2pftl.observe import privacy
+    from p2pftl.results import privacy
 
     found = audit_run(
         run, shadows, lambda number: print_text(f"shadow model {number} of {shadows}")

@@ -14,7 +14,7 @@ from p2pftl.errors import UsageError, suggest_name
 from p2pftl.terminal_text import print_text
 
 if TYPE_CHECKING:
-    from p2pftl.observe.figures import Figure
+    from p2pftl.report.figures import Figure
 
 
 def figures(
@@ -60,9 +60,9 @@ def figures(
     ] = None,
 ) -> int:
     """Write the charts of a run or a comparison for a paper: PDF, SVG, PNG, the numbers as CSV."""
-    from p2pftl.observe.figures.figure import FORMATS, make_file_name
-    from p2pftl.observe.figures.folder import FIGURES_FOLDER, record_figure
-    from p2pftl.observe.formatting import format_count
+    from p2pftl.report.figures.figure import FORMATS, make_file_name
+    from p2pftl.report.figures.folder import FIGURES_FOLDER, record_figure
+    from p2pftl.results.formatting import format_count
 
     kinds = [kind.lower().removeprefix(".") for kind in _split_lists(formats)] or FORMATS
     for kind in kinds:
@@ -87,11 +87,11 @@ def figures(
 
 def _list_figures(folder: Path) -> dict[str, Figure]:
     """Return the figures of a run, a comparison or a folder of twins."""
-    from p2pftl.cli.twin_monitor import load_scanner_records
-    from p2pftl.device.text_view import DEVICE_LOG_SUFFIX
-    from p2pftl.observe.figures import list_figures
-    from p2pftl.observe.figures.devices import list_watch_figures
-    from p2pftl.observe.record import EVENTS_FILE
+    from p2pftl.cli.scanner.monitor import load_scanner_records
+    from p2pftl.report.figures import list_figures
+    from p2pftl.report.figures.devices import list_watch_figures
+    from p2pftl.results.record import EVENTS_FILE
+    from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 
     if (folder / EVENTS_FILE).exists():
         return list_figures(folder)
@@ -102,7 +102,7 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
         records = load_scanner_records(folder, names, run if has_plan else None, time.time())
         return list_watch_figures(records)
     from p2pftl.compare.compare import COMPARISON_FILE
-    from p2pftl.compare.figures import list_comparison_figures
+    from p2pftl.compare.output.figures import list_comparison_figures
 
     is_comparison = (folder / COMPARISON_FILE).exists()
     return list_comparison_figures(folder) if is_comparison else list_figures(folder)

@@ -23,8 +23,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from p2pftl.cli import audit, compare, figures, keys, models, twin
+from p2pftl.cli import audit, compare, figures, keys, models
 from p2pftl.cli.compare import Executor
+from p2pftl.cli.scanner import commands as twin
 from p2pftl.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.policy_files import locate_own_error
 from p2pftl.terminal_text import escape_control_characters, format_count, print_text
@@ -201,7 +202,7 @@ def run(
     ] = None,
 ) -> int:
     """Run a scenario and write its report."""
-    from p2pftl.swarm.fast_start.prefork import start_prefork_process
+    from p2pftl.simulation.ray.fast_start.prefork import start_prefork_process
 
     fast_start = executor is Executor.ray and address is None and ray_start is RayStart.fast
     if resume and not (out and file.is_file() and _is_unused(out)):
@@ -242,7 +243,7 @@ def validate(
     file: ScenarioFile, settings: Settings = None, variant: Variant = None, seed: Seed = None
 ) -> int:
     """Check a scenario without running it."""
-    from p2pftl.scenario.robust_checks import describe_robustness
+    from p2pftl.scenario.checks.robustness import describe_robustness
 
     scenario = _load_scenario(file, settings, variant, seed)
     graph = scenario.topology.build(scenario.seed)
@@ -479,7 +480,7 @@ def _set_twins_per_actor(scenario: Scenario, workers: int, twins_per_actor: str 
 
 def _print_error(line: str) -> None:
     """Print one line to stderr, in red on a terminal."""
-    from p2pftl.observe.terminal_console import TerminalConsole
+    from p2pftl.report.terminal.console import TerminalConsole
 
     with suppress(OSError, ValueError):
         TerminalConsole(stderr=True).print(" ".join(line.split()), style="red", soft_wrap=True)

@@ -8,10 +8,10 @@ from typing import Any
 
 from p2pftl.compare.run_matrix import MAX_NAME_LENGTH, Bound, Variant
 from p2pftl.errors import UsageError
-from p2pftl.gossip.partners import NoPartners
 from p2pftl.learning.batching import samples_seen
 from p2pftl.scenario.plan import Plan, compile_plan
 from p2pftl.scenario.schema import Scenario
+from p2pftl.strategies.partners import NoPartners
 from p2pftl.world.topology import CLOUD
 
 LOCAL_VARIANT, POOLED_VARIANT = "local", "pooled"

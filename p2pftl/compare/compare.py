@@ -13,18 +13,25 @@ from typing import Any
 
 from p2pftl.atomic_write import write_atomically
 from p2pftl.attacks.interfaces import list_liars
-from p2pftl.compare import (
+from p2pftl.compare.analysis import table
+from p2pftl.compare.analysis.run_results import (
+    ALL_TWINS,
+    RunResult,
+    TwinSelection,
+    collect_run_result,
+)
+from p2pftl.compare.analysis.table import UNEQUAL_CONDITIONS, ComparisonResults, parse_target
+from p2pftl.compare.bounds import LOCAL_VARIANT, POOLED_VARIANT, add_bounds, apply_seed
+from p2pftl.compare.fairness_checks import check_fairness
+from p2pftl.compare.output import (
     figures,
     html_report,
     paper_tables,
     per_part_results,
     per_twin_tests,
-    table,
 )
-from p2pftl.compare.bounds import LOCAL_VARIANT, POOLED_VARIANT, add_bounds, apply_seed
-from p2pftl.compare.fairness_checks import check_fairness
+from p2pftl.compare.output.progress_view import ComparisonProgress
 from p2pftl.compare.process_pool import FinishedProcess, RunProcessPool
-from p2pftl.compare.progress_view import ComparisonProgress
 from p2pftl.compare.run_matrix import (
     Cell,
     Variant,
@@ -36,8 +43,6 @@ from p2pftl.compare.run_matrix import (
     load_variants,
     select_variants,
 )
-from p2pftl.compare.run_results import ALL_TWINS, RunResult, TwinSelection, collect_run_result
-from p2pftl.compare.table import UNEQUAL_CONDITIONS, ComparisonResults, parse_target
 from p2pftl.compare.tuning import (
     TrialResult,
     choose_settings,
@@ -46,9 +51,9 @@ from p2pftl.compare.tuning import (
 )
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.errors import P2pftlError, UsageError, suggest_name
-from p2pftl.observe import record
-from p2pftl.observe.figures.folder import remove_figures
-from p2pftl.observe.formatting import format_count, format_difference, format_metric
+from p2pftl.report.figures.folder import remove_figures
+from p2pftl.results import record
+from p2pftl.results.formatting import format_count, format_difference, format_metric
 from p2pftl.runner.run_folder import check_outside_scenario
 from p2pftl.runner.signals import InterruptHandler
 from p2pftl.scenario.schema import TuningSection

@@ -11,17 +11,17 @@ from dataclasses import astuple, dataclass, field, fields, replace
 from pathlib import Path
 
 from p2pftl.compare.run_matrix import Cell
-from p2pftl.distillation.policies import StatisticsHead
+from p2pftl.data.cohort import Sample
 from p2pftl.errors import UsageError
-from p2pftl.gossip.partners import NoPartners
-from p2pftl.imaging.cohort import Sample
-from p2pftl.observe.formatting import format_count
 from p2pftl.registry import get_policy_name
+from p2pftl.results.formatting import format_count
 from p2pftl.runner.source_task import SourceStage
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_source_task
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.strategies.knowledge.policies import StatisticsHead
+from p2pftl.strategies.partners import NoPartners
 
 BOUND_CONDITIONS = ("start", "test", "studies", "rounds")
 """Conditions that a bound must share with the method that it bounds."""

@@ -18,7 +18,7 @@ import p2pftl
 from p2pftl.compare.run_matrix import Cell
 from p2pftl.errors import UsageError
 from p2pftl.runner.signals import InterruptHandler
-from p2pftl.swarm.reaper import start_reaper
+from p2pftl.simulation.reaper import start_reaper
 
 POLL_SECONDS = 0.1  # time between two checks of the processes
 STOP_TIMEOUT = 30.0  # seconds that an interrupted run has to write its summary

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from p2pftl.errors import CheckpointError, ScenarioError, UsageError, suggest_name
-from p2pftl.observe import summary
 from p2pftl.policy_files import copy_policy_files
+from p2pftl.results import summary
 from p2pftl.runner.checkpoints import find_resume_point
 from p2pftl.runner.run_folder import RUN_FILES, RUN_SUBFOLDERS, SCENARIO_FILE, SOURCE_FOLDER
 from p2pftl.scenario.load import (
@@ -26,10 +26,10 @@ from p2pftl.scenario.load import (
     load_source_task,
     load_with_variants,
 )
-from p2pftl.scenario.overrides import apply_overrides
+from p2pftl.scenario.parsing.overrides import apply_overrides
+from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.schema import NAME_PATTERN, Scenario
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.scenario.yaml_text import read_document
 
 BASE_VARIANT = "base"
 DEFAULT_SEED_COUNT = 3

@@ -12,25 +12,25 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files, stamp_file
+from p2pftl.data.boxes import Boxes
+from p2pftl.data.cohort import Cohort, Sample
+from p2pftl.data.dicom.folder import FolderReader, ListedFile
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.files import name_file_by_rank
+from p2pftl.data.findings import Reason, count_reasons, explain_omission, make_empty_error
+from p2pftl.data.slice_geometry import place_in_square
+from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.domains import convert_to_grey
+from p2pftl.data.sources.image_file import inspect_image, read_grey_image
+from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
+from p2pftl.data.sources.labelled_volumes import LabelledVolumes
+from p2pftl.data.sources.volumes import require_volume_readers
+from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.grid import choose_grid, find_box, resample, shift_affine
+from p2pftl.data.volumes.mask_writer import write_masks
+from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFiles, VolumeFinder, identify_files
 from p2pftl.errors import DataError
-from p2pftl.imaging.archives import find_archive, is_folder, list_unfolded_files, stamp_file
-from p2pftl.imaging.boxes import Boxes
-from p2pftl.imaging.cohort import Cohort, Sample
-from p2pftl.imaging.dicom import Dicom
-from p2pftl.imaging.dicom_folder import FolderReader, ListedFile
-from p2pftl.imaging.domains import convert_to_grey
-from p2pftl.imaging.files import name_file_by_rank
-from p2pftl.imaging.findings import Reason, count_reasons, explain_omission, make_empty_error
-from p2pftl.imaging.image_file import inspect_image, read_grey_image
-from p2pftl.imaging.images import MIN_GREY_LEVELS, select_images
-from p2pftl.imaging.slice_geometry import place_in_square
-from p2pftl.imaging.slice_header import SliceHeader
-from p2pftl.imaging.volumes.cohort import VolumeCohort
-from p2pftl.imaging.volumes.files import require_volume_readers
-from p2pftl.imaging.volumes.grid import choose_grid, find_box, resample, shift_affine
-from p2pftl.imaging.volumes.labelled import LabelledVolumes
-from p2pftl.imaging.volumes.mask_writer import write_masks
-from p2pftl.imaging.volumes.volume_finder import NIFTI, VolumeFiles, VolumeFinder, identify_files
 from p2pftl.inference.trained_model import TrainedModel
 
 BATCH = 256  # images in memory at once

@@ -14,13 +14,13 @@ from safetensors import SafetensorError, safe_open
 
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError, suggest_name
 from p2pftl.learning.config import CustomModelSpec
-from p2pftl.observe.summary import SUMMARY_FILE
 from p2pftl.params import Vector
 from p2pftl.policy_files import CODE_FOLDER, find_policy_file
+from p2pftl.results.summary import SUMMARY_FILE
 from p2pftl.runner.model_card import CARD_FORMAT, CARD_KEY, hash_tensors
 from p2pftl.runner.run_folder import MODELS_FOLDER
 from p2pftl.scenario.architecture import read_architecture
-from p2pftl.scenario.card_checks import check_card, check_card_for_task
+from p2pftl.scenario.checks.model_card import check_card, check_card_for_task
 from p2pftl.scenario.load import iterate_texts
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.tasks.probes import (
@@ -99,7 +99,7 @@ class TrainedModel:
     def _probe(self, answer: Callable[[Tensor], object]) -> list[Tensor]:
         import torch
 
-        from p2pftl.learning.flat_module import iterate_tensors
+        from p2pftl.learning.networks.flat_module import iterate_tensors
 
         with torch.no_grad():
             return list(iterate_tensors(answer(draw_probes(self.task, self.data))))

@@ -17,7 +17,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import FitResult
-from p2pftl.learning.models import Model
+from p2pftl.learning.networks.models import Model
 from p2pftl.learning.optimizer import FlatOptimizer
 from p2pftl.params import Vector
 

@@ -19,10 +19,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import FeatureCache
 from p2pftl.learning.feature_store import CacheStats, FeatureStore
-from p2pftl.learning.models import Model
+from p2pftl.learning.networks.models import Model
 from p2pftl.params import Ranges, Vector
 
 Rows = npt.NDArray[np.int64] | slice

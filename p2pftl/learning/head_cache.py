@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from p2pftl.learning.config import FeatureCache
 from p2pftl.learning.feature_cache import choose_feature_batch
 from p2pftl.learning.feature_store import FeatureStore
-from p2pftl.learning.flat_module import FlatModule, is_last_step, iterate_tensors
+from p2pftl.learning.networks.flat_module import FlatModule, is_last_step, iterate_tensors
 from p2pftl.params import gather_ranges
 
 

@@ -11,9 +11,9 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
-from p2pftl.learning.models import Model
+from p2pftl.learning.networks.models import Model
 from p2pftl.metrics import ImageMetric, compute_metrics
 from p2pftl.params import Vector
 

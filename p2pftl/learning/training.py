@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.augmentation import ImageMoves, Images, augment_images, call_augmentation
 from p2pftl.learning.config import FeatureCache, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest, Rows
 from p2pftl.learning.interfaces import Batch
-from p2pftl.learning.models import Model
+from p2pftl.learning.networks.models import Model
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.learning.training_loop import (
     BatchOrder,

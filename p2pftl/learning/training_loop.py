@@ -21,8 +21,8 @@ from torch import Tensor
 from p2pftl.errors import DataError
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.deep_supervision import get_answer
 from p2pftl.learning.interfaces import Batch, FitDiverged
+from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, FlatParameters, PhaseOptimizer
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
 from p2pftl.params import ParameterLayout, Vector

@@ -23,7 +23,7 @@ from p2pftl.params import ParameterLayout
 if TYPE_CHECKING:
     from torch import Tensor
 
-_ADAPTER_NAME = re.compile(r"(?:^|\.)adapter\d+\.")  # set by p2pftl.learning.adapters
+_ADAPTER_NAME = re.compile(r"(?:^|\.)adapter\d+\.")  # set by p2pftl.learning.networks.adapters
 _LR_DECAY = 2.6  # of the learning rate from one layer group to the next (Howard and Ruder 2018)
 
 

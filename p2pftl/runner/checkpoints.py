@@ -15,15 +15,15 @@ import yaml
 from p2pftl import events
 from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.events import Event
-from p2pftl.observe import record, summary
-from p2pftl.observe.record import EventRecorder
+from p2pftl.results import record, summary
+from p2pftl.results.record import EventRecorder
 from p2pftl.runner.event_sinks import EventDispatcher
 from p2pftl.runner.run_folder import SCENARIO_FILE, STATE_FOLDER
 from p2pftl.scenario.schema import Scenario, StopSection
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.swarm.checkpoint_store import Checkpoint, CheckpointHistory
-from p2pftl.swarm.conductor import Conductor
-from p2pftl.swarm.interfaces import Swarm
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory
+from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.interfaces import Swarm
 
 MAX_COST = 0.02  # largest share of a run's time that checkpoints take
 CHANGEABLE_KEYS = (

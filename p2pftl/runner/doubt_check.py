@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 
 from p2pftl import events
 from p2pftl.attacks.interfaces import ScriptedAttack, list_liars
-from p2pftl.gossip.robust import RobustAggregator
-from p2pftl.observe.formatting import format_count
-from p2pftl.observe.suspicion import SuspicionLedger, abbreviate_names
+from p2pftl.results.formatting import format_count
+from p2pftl.results.suspicion import SuspicionLedger, abbreviate_names
+from p2pftl.strategies.robust import RobustAggregator
 from p2pftl.world.topology import CLOUD
 
 

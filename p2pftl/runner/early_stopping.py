@@ -8,9 +8,9 @@ from statistics import fmean
 
 from p2pftl import events
 from p2pftl.events import Event, StoppedEarly
-from p2pftl.participants.settings import ProtocolSettings
+from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.scenario.schema import StopSection
-from p2pftl.swarm.conductor import Conductor
+from p2pftl.simulation.conductor import Conductor
 
 
 class EarlyStopping:

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from p2pftl.events import Event, FitRejected, RunFinished, SinkPolicy
-from p2pftl.observe.record import EventRecorder
 from p2pftl.policy_files import locate_error
+from p2pftl.results.record import EventRecorder
 
 EventSink = Callable[[Event], None]
 

@@ -14,8 +14,8 @@ from p2pftl.events import (
     SumGivenUp,
     SumUnmasked,
 )
-from p2pftl.observe.formatting import format_count
-from p2pftl.observe.masked_sums import MaskedSums
+from p2pftl.results.formatting import format_count
+from p2pftl.results.secure_aggregation import MaskedSums
 from p2pftl.world.incidents import DeviceFault, Incident
 from p2pftl.world.topology import CLOUD
 

@@ -12,7 +12,15 @@ import numpy as np
 
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.attacks.interfaces import list_liars
-from p2pftl.distillation.policies import (
+from p2pftl.errors import CheckpointError
+from p2pftl.learning.config import CustomModelSpec
+from p2pftl.params import Ranges, Vector, gather_ranges
+from p2pftl.results.formatting import format_bytes
+from p2pftl.runner.model_card import encode_card
+from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.checkpoint_store import DISK_FULL
+from p2pftl.simulation.interfaces import Swarm
+from p2pftl.strategies.knowledge.policies import (
     CONTROL_PREFIX,
     DISCRIMINANT_PREFIX,
     EXPERTS_PREFIX,
@@ -22,14 +30,6 @@ from p2pftl.distillation.policies import (
     StatisticsHead,
     strip_extra_layout,
 )
-from p2pftl.errors import CheckpointError
-from p2pftl.learning.config import CustomModelSpec
-from p2pftl.observe.formatting import format_bytes
-from p2pftl.params import Ranges, Vector, gather_ranges
-from p2pftl.runner.model_card import encode_card
-from p2pftl.scenario.plan import Plan
-from p2pftl.swarm.checkpoint_store import DISK_FULL
-from p2pftl.swarm.interfaces import Swarm
 from p2pftl.tasks.interfaces import DataShape
 from p2pftl.tasks.model_info import read_constants
 from p2pftl.tasks.probes import record_answers

@@ -9,17 +9,17 @@ from dataclasses import replace
 from typing import Any
 
 from p2pftl import __version__
-from p2pftl.distillation.experts import Experts
-from p2pftl.imaging.cohort import Cohort, DataSource, Sample
-from p2pftl.imaging.domains import Domains
+from p2pftl.data.cohort import Cohort, DataSource, Sample
+from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import CustomModelSpec, ModelSpec
-from p2pftl.observe.privacy import describe_guarantee
-from p2pftl.observe.run_state import RunState
-from p2pftl.observe.suspicion import abbreviate_names
 from p2pftl.params import Vector
-from p2pftl.scenario.attack_checks import describe_attacks
+from p2pftl.results.privacy import describe_guarantee
+from p2pftl.results.run_state import RunState
+from p2pftl.results.suspicion import abbreviate_names
+from p2pftl.scenario.checks.attacks import describe_attacks
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
+from p2pftl.strategies.knowledge.experts import Experts
 
 CARD_KEY = "p2pftl"  # one entry, because safetensors writes several in random order
 CARD_FORMAT = 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Set
 
 from p2pftl import events
-from p2pftl.observe.suspicion import abbreviate_names
+from p2pftl.results.suspicion import abbreviate_names
 
 
 class RoundCheck:

@@ -19,12 +19,12 @@ from p2pftl import __version__
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.events import Event, RoundDone, RunPlanned, SinkPolicy
-from p2pftl.gossip.key_files import open_key_folder
-from p2pftl.observe import summary
-from p2pftl.observe.console_log import RunDisplay
-from p2pftl.observe.device_logs import DeviceLogWriter
-from p2pftl.observe.live import choose_display, replay_events
-from p2pftl.observe.privacy import describe_spent_privacy, list_noise_warnings
+from p2pftl.protocol.security.key_files import open_key_folder
+from p2pftl.report.terminal.console_log import RunDisplay
+from p2pftl.report.terminal.live import choose_display, replay_events
+from p2pftl.results import summary
+from p2pftl.results.device_logs import DeviceLogWriter
+from p2pftl.results.privacy import describe_spent_privacy, list_noise_warnings
 from p2pftl.runner.checkpoints import (
     check_resumable,
     check_same_data,
@@ -47,11 +47,11 @@ from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.swarm import processes
-from p2pftl.swarm.address import check_address
-from p2pftl.swarm.interfaces import Swarm
-from p2pftl.swarm.interruptible import InterruptibleSwarm
-from p2pftl.swarm.reaper import start_reaper
+from p2pftl.simulation import processes
+from p2pftl.simulation.interfaces import Swarm
+from p2pftl.simulation.interruptible import InterruptibleSwarm
+from p2pftl.simulation.ray.address import check_address
+from p2pftl.simulation.reaper import start_reaper
 from p2pftl.terminal_text import print_text
 
 DONE, DEGRADED = 0, 3  # exit codes
@@ -278,7 +278,7 @@ class _ScenarioRun:
 
         def prepare_data() -> Federation:
             prepared = federation.prepare_data(show_progress)
-            import p2pftl.gossip.spectrum  # noqa: F401  # slow, and the plan needs it next
+            import p2pftl.strategies.spectrum  # noqa: F401  # slow, and the plan needs it next
 
             return prepared
 
@@ -299,7 +299,9 @@ class _ScenarioRun:
                 stop.set()
                 # after an interruption: nobody needs the patients that are being drawn
                 if not prepared.done():
-                    processes.kill_processes(processes.find_processes_by_command("p2pftl.imaging."))
+                    processes.kill_processes(
+                        processes.find_processes_by_command("p2pftl.synthetic.")
+                    )
 
     def _run_passes(self, plan: Plan) -> tuple[PassOutcome, PassOutcome | None]:
         """Run the plan, then the same twins without any exchange if the scenario asks for it.
@@ -359,7 +361,7 @@ def _create_metric_sinks(executor: str) -> list[EventSink]:
     """Return the sink that exports metrics through Ray, if Ray runs."""
     if executor != "ray":
         return []
-    from p2pftl.observe.metrics import RayMetrics
+    from p2pftl.results.ray_metrics import RayMetrics
 
     return [RayMetrics()]
 
@@ -389,11 +391,11 @@ def _start_swarm(
 ) -> tuple[Swarm, int]:
     """Start a swarm, whose actors may still be starting; return it and its number of cores."""
     if executor == "local":
-        from p2pftl.swarm.local import LocalSwarm
+        from p2pftl.simulation.local import LocalSwarm
 
         return LocalSwarm(), 1
     view.show_status("starting Ray")
-    from p2pftl.swarm.ray import RaySwarm
+    from p2pftl.simulation.ray.executor import RaySwarm
 
     scenario = federation.scenario
     # a task that runs on the CPU reserves no GPU
@@ -426,7 +428,7 @@ def _write_run_report(
     Raises:
         Exception: what stopped the run
     """
-    from p2pftl.observe import report
+    from p2pftl.report.pages import run_report
 
     document = outcome.summary.to_dict(
         digest=outcome.digest,
@@ -439,7 +441,7 @@ def _write_run_report(
     )
     try:
         summary.write_summary(document, folder / summary.SUMMARY_FILE)
-        page = report.write_run_report(folder)
+        page = run_report.write_run_report(folder)
     except (OSError, P2pftlError) as error:
         raise outcome.error or error from None
     for line in _format_closing_lines(document, page, outcome):
@@ -481,13 +483,14 @@ def _format_closing_lines(
 
 def _describe_recoveries(folder: Path, outcome: PassOutcome) -> list[str]:
     """Say when answers were trustworthy after each change of a scanner, if the scenario asks."""
-    from p2pftl.observe import history, record, trust
+    from p2pftl.results import history, record
+    from p2pftl.results.recovery import list_recoveries
 
     plan = outcome.summary.last_state.plan
     if plan is None or "trust" not in plan.facts:
         return []
     past = history.build_history(record.read_events(folder / record.EVENTS_FILE))
-    return [recovery.describe() for recovery in trust.list_recoveries(past)]
+    return [recovery.describe() for recovery in list_recoveries(past)]
 
 
 def _repeat_status(folder: Path) -> int:
@@ -507,7 +510,7 @@ def _check_key_files(federation: Federation) -> None:
 
 def show_plan(scenario: Scenario) -> int:
     """Print what a run of `scenario` would do, before anything trains."""
-    from p2pftl.observe.plan_view import print_plan
+    from p2pftl.report.terminal.plan_view import print_plan
 
     check_sinks(scenario.sinks)
     federation = build_federation(scenario)
@@ -535,10 +538,10 @@ def show_topology(
         seed: seed of a random topology, None for that of the scenario
         audit: also print the rank audit of so many rounds
     """
-    from p2pftl.observe.masked_sums import describe_topology_audit
-    from p2pftl.scenario.mask_audit import audit_topology
+    from p2pftl.report.topology import drawing
+    from p2pftl.results.secure_aggregation import describe_topology_audit
+    from p2pftl.scenario.rank_audit import audit_topology
     from p2pftl.scenario.topology_file import read_topology
-    from p2pftl.world import drawing
 
     topology, link = read_topology(path, seed)
     print_text(drawing.render_terminal(topology, round))
@@ -571,9 +574,9 @@ def replay_run(path: Path, speed: float | None) -> int:
 
 def rebuild_report(path: Path) -> int:
     """Rebuild the report of a run from its events and summary."""
-    from p2pftl.observe import report
+    from p2pftl.report.pages import run_report
 
-    print_text(f"report {report.write_run_report(path)}")
+    print_text(f"report {run_report.write_run_report(path)}")
     return DONE
 
 

@@ -15,12 +15,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pftl.device.ledger import LEDGER_FILE
 from p2pftl.errors import UsageError
-from p2pftl.observe import device_logs, record, report, summary
-from p2pftl.observe.figures.folder import remove_figures
-from p2pftl.observe.privacy import AUDIT_FILE
 from p2pftl.policy_files import CODE_FOLDER, PolicyFile, copy_policy_files
+from p2pftl.report.figures.folder import remove_figures
+from p2pftl.report.pages import run_report
+from p2pftl.results import device_logs, record, summary
+from p2pftl.results.privacy import AUDIT_FILE
+from p2pftl.scanner.monitor.ingest_store import LEDGER_FILE
 
 SCENARIO_FILE = "scenario.yaml"
 STATE_FOLDER = "state"
@@ -28,13 +29,13 @@ MODELS_FOLDER = "models"
 PREVIEWS_FOLDER = "previews"
 CONTROL_FOLDER = "control"
 TWINS_FOLDER = device_logs.TWINS_FOLDER
-SOURCE_FOLDER = report.SOURCE_FOLDER
+SOURCE_FOLDER = run_report.SOURCE_FOLDER
 START_WEIGHTS_FOLDER = "start"
 PRIVACY_FOLDER = "privacy"
 LOCK_FILE = ".lock"
 SINKS_FOLDER = "sinks"
 KEEP_SUFFIX = ".keep"  # such a file in SINKS_FOLDER stays when the run continues
-RUN_FILES = (SCENARIO_FILE, record.EVENTS_FILE, summary.SUMMARY_FILE, report.REPORT_FILE)
+RUN_FILES = (SCENARIO_FILE, record.EVENTS_FILE, summary.SUMMARY_FILE, run_report.REPORT_FILE)
 RUN_SUBFOLDERS = (
     STATE_FOLDER,
     MODELS_FOLDER,

@@ -8,10 +8,14 @@ from pathlib import Path
 
 from p2pftl.atomic_write import make_private_folder
 from p2pftl.errors import CheckpointError, UsageError
-from p2pftl.gossip.key_files import check_permissions, open_key_folder
-from p2pftl.gossip.keys import KeyRing, KeyStore, PrivateKeys, PublicKeys
+from p2pftl.protocol.security.key_files import check_permissions, open_key_folder
+from p2pftl.protocol.security.keys import KeyRing, KeyStore, PrivateKeys, PublicKeys
+from p2pftl.simulation.checkpoint_store import (
+    read_state_file,
+    translate_disk_errors,
+    write_state_file,
+)
 from p2pftl.state_codec import pack_state
-from p2pftl.swarm.checkpoint_store import read_state_file, translate_disk_errors, write_state_file
 
 KEYS_FILE = "keys"
 

@@ -12,9 +12,9 @@ from typing import Any
 from p2pftl.attacks.interfaces import list_liars
 from p2pftl.errors import P2pftlError
 from p2pftl.events import RunFinished, RunPlanned
-from p2pftl.observe import record, summary
-from p2pftl.observe.run_state import RunState
 from p2pftl.params import Vector
+from p2pftl.results import record, summary
+from p2pftl.results.run_state import RunState
 from p2pftl.runner.checkpoints import (
     ResumePoint,
     RunSaver,
@@ -32,9 +32,9 @@ from p2pftl.runner.run_folder import MODELS_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.runner.run_keys import create_run_keys, load_run_keys
 from p2pftl.runner.signals import InterruptHandler
 from p2pftl.scenario.plan import Plan
-from p2pftl.swarm.checkpoint_store import CheckpointStore
-from p2pftl.swarm.conductor import Conductor, incident_events
-from p2pftl.swarm.interfaces import Swarm
+from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.conductor import Conductor, incident_events
+from p2pftl.simulation.interfaces import Swarm
 
 MAX_REASONS = 20
 

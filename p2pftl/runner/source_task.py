@@ -14,10 +14,10 @@ import numpy as np
 
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.attacks.interfaces import list_liars
+from p2pftl.data.cohort import Sample
 from p2pftl.errors import P2pftlError, ScenarioError, UsageError, suggest_name
-from p2pftl.imaging.cohort import Sample
-from p2pftl.observe import summary
 from p2pftl.params import Vector
+from p2pftl.results import summary
 from p2pftl.runner.run_folder import MODELS_FOLDER, SCENARIO_FILE, START_WEIGHTS_FOLDER
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_source_task

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
+from p2pftl.data.scanner import Scanner
 from p2pftl.errors import CheckpointError, ScenarioError
-from p2pftl.imaging.cohort import Cohort, DataSource, Sample, Shard
-from p2pftl.imaging.scanner import Scanner
 from p2pftl.metrics import MetricSet
 from p2pftl.params import Vector
 from p2pftl.registry import get_policy_name
@@ -127,7 +127,7 @@ def _simulate_scans(
 
     The noise depends only on seed, twin and patient, so that two protocols get the same pattern.
     """
-    from p2pftl.imaging.acquisition import simulate_acquisition
+    from p2pftl.synthetic.acquisition import simulate_acquisition
 
     patients: dict[str, list[Sample]] = {}
     for sample in samples:

@@ -10,10 +10,10 @@ from typing import Annotated, Any
 from pydantic import ValidationError
 
 from p2pftl.learning.config import CustomModelSpec, ModelSpec
-from p2pftl.scenario.dataclass_forms import Policy, fill_form
-from p2pftl.scenario.error_messages import explain_validation_error
 from p2pftl.scenario.model_section import ModelSection
-from p2pftl.scenario.yaml_text import Document
+from p2pftl.scenario.parsing.dataclass_forms import Policy, fill_form
+from p2pftl.scenario.parsing.error_messages import explain_validation_error
+from p2pftl.scenario.parsing.yaml_text import Document
 from p2pftl.tasks.interfaces import TaskPolicy
 
 

@@ -7,23 +7,23 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Self
 
-from p2pftl.cloud.interfaces import PreparableCoordinator
-from p2pftl.distillation.policies import StatisticsHead, has_extra_parameters
+from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
+from p2pftl.data.findings import Finding
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.sources.domains import Domains, make_twin_shards
+from p2pftl.data.split import ScannerSplit
 from p2pftl.errors import DataError
-from p2pftl.gossip.partners import NoPartners
-from p2pftl.imaging.cohort import Catalogue, ProgressCallback, Sample, Shard
-from p2pftl.imaging.domains import Domains, make_twin_shards
-from p2pftl.imaging.findings import Finding
-from p2pftl.imaging.scanner import Scanner
-from p2pftl.imaging.split import ScannerSplit
-from p2pftl.participants.settings import CloudSettings, ProtocolSettings
+from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
+from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
 from p2pftl.rng import derive_seed
-from p2pftl.scenario.attack_checks import check_backdoor_target
-from p2pftl.scenario.consistency_checks import get_device_day
-from p2pftl.scenario.device_checks import check_devices
+from p2pftl.scenario.checks.attacks import check_backdoor_target
+from p2pftl.scenario.checks.consistency import get_device_day
+from p2pftl.scenario.checks.devices import check_devices
 from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.security import SecuritySection
+from p2pftl.strategies.knowledge.policies import StatisticsHead, has_extra_parameters
+from p2pftl.strategies.partners import NoPartners
 from p2pftl.world.device_incidents import convert_to_seconds
 from p2pftl.world.incidents import draw_absences
 from p2pftl.world.topology import CLOUD, Topology, build_static_topology

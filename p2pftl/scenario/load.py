@@ -11,26 +11,26 @@ from typing import Annotated, Any
 
 from pydantic import ValidationError
 
+from p2pftl.data.kernel_table import Kernel
 from p2pftl.errors import P2pftlError, ScenarioError, TopologyError, suggest_name
-from p2pftl.imaging.kernel_table import Kernel
 from p2pftl.policy_files import find_policy_files
-from p2pftl.scenario.consistency_checks import (
+from p2pftl.scenario.checks.consistency import (
     Contradiction,
     check_kernel_names,
     find_contradictions,
 )
-from p2pftl.scenario.dataclass_forms import Section, fill_form
-from p2pftl.scenario.error_messages import explain_validation_error, make_scenario_error
-from p2pftl.scenario.overrides import (
+from p2pftl.scenario.checks.source_task import find_source_conflicts, prepare_source_scenario
+from p2pftl.scenario.parsing.dataclass_forms import Section, fill_form
+from p2pftl.scenario.parsing.error_messages import explain_validation_error, make_scenario_error
+from p2pftl.scenario.parsing.overrides import (
     apply_overrides,
     drop_cloud_incidents,
     merge_variant,
     select_overrides,
     split_variants,
 )
+from p2pftl.scenario.parsing.yaml_text import Document, read_document
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.source_task_checks import find_source_conflicts, prepare_source_scenario
-from p2pftl.scenario.yaml_text import Document, read_document
 
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
 

@@ -18,7 +18,7 @@ from pydantic_core import CoreSchema, core_schema
 from p2pftl.errors import P2pftlError, ScenarioError, suggest_name
 from p2pftl.learning.config import Backbone, CustomModelSpec
 from p2pftl.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
-from p2pftl.scenario.dataclass_forms import (
+from p2pftl.scenario.parsing.dataclass_forms import (
     Section,
     build_form,
     fill_form,

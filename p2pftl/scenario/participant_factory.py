@@ -13,35 +13,35 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pftl.attacks.interfaces import ScriptedAttack, list_liars, list_triggers
-from p2pftl.cloud.interfaces import Coordinator
-from p2pftl.device.faults import affects_images
-from p2pftl.distillation.policies import ClosedForm, extend_transfer
+from p2pftl.data.boxes import BoxCohort
+from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
+from p2pftl.data.previews import write_preview
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import ScenarioError
-from p2pftl.gossip.keys import KeyStore
-from p2pftl.imaging.boxes import BoxCohort
-from p2pftl.imaging.cohort import Cohort, DataSource, Sample, Shard
-from p2pftl.imaging.previews import write_preview
-from p2pftl.imaging.scanner import Scanner
-from p2pftl.imaging.study_stream import Arrivals
-from p2pftl.imaging.volumes.cohort import VolumeCohort
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
 from p2pftl.metrics import ImageMetric
 from p2pftl.params import ParameterLayout
-from p2pftl.participants.cloud import Cloud
-from p2pftl.participants.event_queue import Participant
-from p2pftl.participants.privacy_ledger import PrivacyLedger
-from p2pftl.participants.settings import ProtocolSettings
 from p2pftl.policy_files import PolicyFile
-from p2pftl.scenario.device_checks import convert_device_faults
+from p2pftl.protocol.cloud import Cloud
+from p2pftl.protocol.cloud_interfaces import Coordinator
+from p2pftl.protocol.event_queue import Participant
+from p2pftl.protocol.privacy_budget import PrivacyLedger
+from p2pftl.protocol.security.keys import KeyStore
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.scanner.simulator.faults import affects_images
+from p2pftl.scenario.checks.devices import convert_device_faults
 from p2pftl.scenario.privacy import TwinPrivacy
 from p2pftl.scenario.schema import DeviceSection
+from p2pftl.strategies.knowledge.policies import ClosedForm, extend_transfer
+from p2pftl.synthetic.study_stream import Arrivals
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy, TwinSetup
 from p2pftl.world.topology import CLOUD
 from p2pftl.world.world import World
 
 if TYPE_CHECKING:  # it brings torch
     from p2pftl.learning.interfaces import Task
-    from p2pftl.participants.device_link import DeviceLink
+    from p2pftl.protocol.device_link import DeviceLink
 
 RESULTS_SUFFIX = "-found"
 """Appended to the name of a twin in the name of the picture with its results in test images."""
@@ -233,9 +233,9 @@ class ParticipantFactory:
         return PrivacyLedger(task, planned.mechanism, planned.steps_per_crash, file)
 
     def _choose_twin_class(self, name: str, train: Any) -> Callable[..., Participant]:
-        from p2pftl.participants.lying_twin import LyingTwin
-        from p2pftl.participants.masked_twin import MaskedTwin
-        from p2pftl.participants.twin import Twin
+        from p2pftl.attacks.attacker_twin import LyingTwin
+        from p2pftl.protocol.secure_twin import MaskedTwin
+        from p2pftl.protocol.twin import Twin
 
         if name not in list_liars(self.attacks):
             return MaskedTwin if self.settings.masks else Twin
@@ -268,10 +268,10 @@ class ParticipantFactory:
         """Return the link of a twin to its scanner, None without devices and arriving studies."""
         if self.device is None and self.arrivals is None:
             return None
-        from p2pftl.device.simulator import SimulatedScanner
-        from p2pftl.imaging.rescanned_test import RescannedTest
-        from p2pftl.imaging.study_stream import StudyArchive
-        from p2pftl.participants.device_link import DeviceLink
+        from p2pftl.protocol.device_link import DeviceLink
+        from p2pftl.scanner.simulator.device import SimulatedScanner
+        from p2pftl.synthetic.rescanned_test import RescannedTest
+        from p2pftl.synthetic.study_stream import StudyArchive
 
         scanner, seed = self.scanners[name], self.settings.seed
         faults = self.world.device_faults(name)

@@ -11,32 +11,32 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.distillation.policies import (
+from p2pftl.data.cohort import measure_target_scale
+from p2pftl.data.sources.domains import Domains
+from p2pftl.learning.batching import samples_seen
+from p2pftl.learning.config import Compute, CustomModelSpec
+from p2pftl.params import ParameterLayout, count_elements
+from p2pftl.policy_files import find_policy_files
+from p2pftl.protocol.interfaces import FINGERPRINT_LENGTH, DeviceStatus
+from p2pftl.protocol.messaging import find_round_partners
+from p2pftl.protocol.secure_aggregation.pairwise import MEMBER_FORMAT, NONCE_BYTES
+from p2pftl.protocol.security.keys import KeyStore
+from p2pftl.protocol.transport.messages import MASK_KINDS, FrameHeader, pack_frame_header
+from p2pftl.registry import get_policy_name
+from p2pftl.scenario.checks.attacks import describe_attacks
+from p2pftl.scenario.checks.devices import describe_devices, list_invisible_faults
+from p2pftl.scenario.checks.robustness import describe_robustness
+from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
+from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
+from p2pftl.scenario.privacy import TwinPrivacy, compute_max_epsilon, describe_privacy, plan_privacy
+from p2pftl.scenario.rank_audit import describe_masks
+from p2pftl.scenario.schema import Scenario
+from p2pftl.strategies.knowledge.policies import (
     extend_transfer,
     has_extra_parameters,
     strip_extra_layout,
 )
-from p2pftl.gossip.frames import MASK_KINDS, FrameHeader, pack_frame_header
-from p2pftl.gossip.interfaces import FINGERPRINT_LENGTH, DeviceStatus
-from p2pftl.gossip.keys import KeyStore
-from p2pftl.gossip.masks import MEMBER_FORMAT, NONCE_BYTES
-from p2pftl.gossip.partners import NoPartners
-from p2pftl.imaging.cohort import measure_target_scale
-from p2pftl.imaging.domains import Domains
-from p2pftl.learning.batching import samples_seen
-from p2pftl.learning.config import Compute, CustomModelSpec
-from p2pftl.params import ParameterLayout, count_elements
-from p2pftl.participants.messaging import find_round_partners
-from p2pftl.policy_files import find_policy_files
-from p2pftl.registry import get_policy_name
-from p2pftl.scenario.attack_checks import describe_attacks
-from p2pftl.scenario.device_checks import describe_devices, list_invisible_faults
-from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
-from p2pftl.scenario.mask_audit import describe_masks
-from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
-from p2pftl.scenario.privacy import TwinPrivacy, compute_max_epsilon, describe_privacy, plan_privacy
-from p2pftl.scenario.robust_checks import describe_robustness
-from p2pftl.scenario.schema import Scenario
+from p2pftl.strategies.partners import NoPartners
 from p2pftl.tasks.interfaces import DataShape
 from p2pftl.tasks.model_info import inspect_network
 from p2pftl.world.layout import compute_positions
@@ -340,7 +340,7 @@ class Plan(Federation):
         topology = self.topology
         rounds = 1 if topology.static else min(topology.period or SAMPLED_ROUNDS, SAMPLED_ROUNDS)
         # Imported here because it imports scipy, which would delay the start of Ray.
-        from p2pftl.gossip.spectrum import summarize_graph
+        from p2pftl.strategies.spectrum import summarize_graph
 
         facts = summarize_graph([topology.graph(k) for k in range(rounds)], self.scenario.mixing)
         degree = facts.pop("degree")

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from p2pftl.distillation.policies import Proxy
+from p2pftl.data.cohort import Shard
 from p2pftl.errors import ScenarioError
-from p2pftl.imaging.cohort import Shard
-from p2pftl.learning.dp_accounting import MAX_NOISE, compute_epsilon, find_noise, round_up
-from p2pftl.learning.privacy import GaussianMechanism, Privacy, count_steps, group_rows
+from p2pftl.learning.privacy.accounting import MAX_NOISE, compute_epsilon, find_noise, round_up
+from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy, count_steps, group_rows
 from p2pftl.params import ParameterLayout
 from p2pftl.scenario.schema import Scenario
+from p2pftl.strategies.knowledge.policies import Proxy
 from p2pftl.world.world import World
 
 

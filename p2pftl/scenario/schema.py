@@ -11,37 +11,37 @@ from annotated_types import Ge, Gt, Interval, Le, Len, Lt
 from pydantic import AfterValidator, WithJsonSchema
 
 from p2pftl.attacks.interfaces import BACKDOOR_SUCCESS, ScriptedAttack, list_triggers
-from p2pftl.cloud.interfaces import Coordinator
-from p2pftl.device import protocol as phantoms
-from p2pftl.device.learning_config import DeviceLearningConfig
-from p2pftl.device.qa import QaPolicy
-from p2pftl.device.simulation_config import Ageing, PatientWorkload, SimulationConfig
-from p2pftl.device.tube import TubeConstants
-from p2pftl.distillation.interfaces import DistillationPolicy
+from p2pftl.data.cohort import DataSource, PatientSplit
+from p2pftl.data.kernel_table import Kernel
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.sources.domains import Domains
 from p2pftl.events import SinkPolicy
-from p2pftl.gossip.interfaces import Aggregator, Codec, Gate, Mixing, Pace, Partners
-from p2pftl.gossip.masks import Masks
-from p2pftl.imaging.cohort import DataSource, PatientSplit
-from p2pftl.imaging.domains import Domains
-from p2pftl.imaging.kernel_table import Kernel
-from p2pftl.imaging.scanner import Scanner
-from p2pftl.imaging.study_stream import Arrivals
 from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, Recipe
-from p2pftl.learning.privacy import Privacy
+from p2pftl.learning.distillation.interfaces import DistillationPolicy
+from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.transfer import Transfer
 from p2pftl.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.policy_files import PolicyFile
+from p2pftl.protocol.cloud_interfaces import Coordinator
+from p2pftl.protocol.interfaces import Aggregator, Codec, Gate, Mixing, Pace, Partners
+from p2pftl.protocol.secure_aggregation.pairwise import Masks
 from p2pftl.registry import get_policy_name
-from p2pftl.scenario.dataclass_forms import (
+from p2pftl.scanner.qa import protocol as phantoms
+from p2pftl.scanner.qa.verdicts import QaPolicy
+from p2pftl.scanner.simulator.config import Ageing, PatientWorkload, SimulationConfig
+from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
+from p2pftl.scanner.state.tube import TubeConstants
+from p2pftl.scenario.model_section import ModelSection
+from p2pftl.scenario.parsing.dataclass_forms import (
     DefaultPolicy,
     Policy,
     Section,
     build_form,
     make_validation_error,
 )
-from p2pftl.scenario.model_section import ModelSection
 from p2pftl.scenario.security import SecuritySection
 from p2pftl.scenario.source_task import SourceTask
+from p2pftl.synthetic.study_stream import Arrivals
 from p2pftl.tasks.interfaces import TaskPolicy
 from p2pftl.world.incidents import Incident
 from p2pftl.world.links import Link

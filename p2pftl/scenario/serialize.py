@@ -14,10 +14,10 @@ from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec
 from p2pftl.policy_files import OwnFunction, format_reference
 from p2pftl.registry import NestedPolicy
-from p2pftl.scenario.dataclass_forms import Policy, find_registered_name
 from p2pftl.scenario.model_section import describe_custom_model
+from p2pftl.scenario.parsing.dataclass_forms import Policy, find_registered_name
+from p2pftl.scenario.parsing.yaml_text import ScalarError, parse_scalar
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.yaml_text import ScalarError, parse_scalar
 
 
 def dump_scenario(scenario: Scenario) -> str:

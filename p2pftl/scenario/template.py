@@ -7,8 +7,8 @@ import os
 from importlib.resources import files
 from pathlib import Path
 
+from p2pftl.data.archives import is_folder
 from p2pftl.errors import DataError, UsageError
-from p2pftl.imaging.archives import is_folder
 from p2pftl.scenario.schema import NAME_PATTERN
 
 

@@ -8,11 +8,11 @@ from typing import Annotated
 
 from pydantic import ValidationError
 
-from p2pftl.scenario.dataclass_forms import Policy, fill_form
-from p2pftl.scenario.error_messages import explain_validation_error
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.parsing.dataclass_forms import Policy, fill_form
+from p2pftl.scenario.parsing.error_messages import explain_validation_error
+from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.schema import TopologyPolicy
-from p2pftl.scenario.yaml_text import read_document
 from p2pftl.world.links import Link
 from p2pftl.world.topologies import GraphmlFile
 from p2pftl.world.topology import Topology

@@ -7,10 +7,10 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
-from p2pftl.imaging.cohort import Cohort
-from p2pftl.learning.backbones import build_backbone
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import CustomModelSpec, ModelSpec
-from p2pftl.learning.flat_module import normalise_input
+from p2pftl.learning.networks.backbones import build_backbone
+from p2pftl.learning.networks.flat_module import normalise_input
 
 
 def build_image_network(spec: ModelSpec, outputs: int) -> nn.Module:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.distillation.interfaces import DistillationPolicy
-from p2pftl.imaging.cohort import Catalogue
+from p2pftl.data.cohort import Catalogue
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.interfaces import Batch as Batch
 from p2pftl.learning.transfer import Transfer
 from p2pftl.metrics import ImageMetric, MetricSet
@@ -25,8 +25,8 @@ from p2pftl.params import ParameterLayout
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from p2pftl.learning.flat_module import FlatModule
     from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.networks.flat_module import FlatModule
 
 RowIndices = npt.NDArray[np.int64]
 Conflict = tuple[tuple[str | int, ...], str, str]

@@ -10,7 +10,6 @@ from typing import Any
 
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.dp_sgd import NoiseSource, PrivateFit
 from p2pftl.learning.interfaces import (
     CurrentData,
     FitResult,
@@ -18,7 +17,8 @@ from p2pftl.learning.interfaces import (
     RoundWorkload,
     Teacher,
 )
-from p2pftl.learning.privacy import GaussianMechanism
+from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateFit
+from p2pftl.learning.privacy.settings import GaussianMechanism
 from p2pftl.learning.training_loop import (
     FitKey,
     FlatNetwork,

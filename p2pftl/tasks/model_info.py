@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from p2pftl.distillation.interfaces import DistillationPolicy
-from p2pftl.distillation.policies import (
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import Compute, CustomModelSpec, Recipe
+from p2pftl.learning.distillation.interfaces import DistillationPolicy
+from p2pftl.params import ParameterLayout, Vector
+from p2pftl.policy_files import OwnFunction
+from p2pftl.strategies.knowledge.policies import (
     EXTENSION_PREFIXES,
     extend_layout,
     needs_embeddings,
     strip_extra_layout,
 )
-from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Compute, CustomModelSpec, Recipe
-from p2pftl.params import ParameterLayout, Vector
-from p2pftl.policy_files import OwnFunction
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy
 
 
@@ -41,8 +41,8 @@ def inspect_network(
         ScenarioError: E127, if the weights do not fit the network; E126, E139 or E140, if a network
             of one's own cannot be used; E128, if the knowledge policy does not work with it
     """
-    from p2pftl.learning.custom_model import check_embeddings, find_normalisation
-    from p2pftl.learning.precision import choose_precision
+    from p2pftl.learning.networks.custom_model import check_embeddings, find_normalisation
+    from p2pftl.learning.networks.precision import choose_precision
 
     if isinstance(recipe.loss, OwnFunction) or recipe.augment is not None:
         from p2pftl.tasks.own_functions import try_functions

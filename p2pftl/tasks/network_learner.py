@@ -13,15 +13,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pftl.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.distillation.losses import fit_with_teachers
 from p2pftl.errors import P2pftlError, ScenarioError
 from p2pftl.learning.augmentation import call_augmentation
 from p2pftl.learning.batching import split_into_batches
 from p2pftl.learning.config import CustomModelSpec, Recipe
-from p2pftl.learning.custom_model import build_task_network, load_module_weights
-from p2pftl.learning.deep_supervision import compute_mean_loss
-from p2pftl.learning.flat_module import FlatModule
+from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
+from p2pftl.learning.distillation.losses import fit_with_teachers
 from p2pftl.learning.head_cache import HeadCache
 from p2pftl.learning.interfaces import (
     Batch,
@@ -30,7 +27,10 @@ from p2pftl.learning.interfaces import (
     OptimizerState,
     Teacher,
 )
-from p2pftl.learning.precision import choose_device
+from p2pftl.learning.networks.custom_model import build_task_network, load_module_weights
+from p2pftl.learning.networks.deep_supervision import compute_mean_loss
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.precision import choose_device
 from p2pftl.learning.training_loop import FitKey, Objective, RowIndices, use_own_random_state
 from p2pftl.learning.transfer import Phase
 from p2pftl.metrics import ImageMetric, compute_metrics

@@ -17,8 +17,8 @@ from p2pftl.tasks.interfaces import (
 )
 
 if TYPE_CHECKING:
-    from p2pftl.learning.flat_module import FlatModule
     from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.networks.flat_module import FlatModule
 
 
 class NetworkTask(TaskPolicy, NetworkPolicy):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pftl.errors import CheckpointError, P2pftlError
-from p2pftl.observe.record import EVENTS_FILE, read_events
-from p2pftl.observe.summary import SUMMARY_FILE
+from p2pftl.results.record import EVENTS_FILE, read_events
+from p2pftl.results.summary import SUMMARY_FILE
 from p2pftl.runner.run_folder import SCENARIO_FILE, SINKS_FOLDER
 from p2pftl.trackers.tracker import Tracker
 

@@ -11,18 +11,18 @@ import pytest
 
 from p2pftl import events
 from p2pftl.attacks.interfaces import Attack
-from p2pftl.cloud.interfaces import Upload
-from p2pftl.cloud.robust import RobustCloud
-from p2pftl.gossip.aggregators import AgeWeighted, NeighbourhoodFedAvg, PushSum
-from p2pftl.gossip.frames import FrameHeader
-from p2pftl.gossip.partners import NoPartners
-from p2pftl.gossip.screen import OPPOSED, TOO_MANY_SAMPLES
-from p2pftl.participants.screening import screen_uploads
-from p2pftl.participants.settings import CloudSettings
+from p2pftl.protocol.cloud_interfaces import Upload
+from p2pftl.protocol.filtering import screen_uploads
+from p2pftl.protocol.security.update_filter import OPPOSED, TOO_MANY_SAMPLES
+from p2pftl.protocol.settings import CloudSettings
+from p2pftl.protocol.transport.messages import FrameHeader
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from tests.attacks.test_lying_twin import HONEST, LIAR, make_run
-from tests.gossip.test_screen import ALL, LAYOUT, OWN
+from p2pftl.strategies.aggregators import AgeWeighted, NeighbourhoodFedAvg, PushSum
+from p2pftl.strategies.partners import NoPartners
+from p2pftl.strategies.server.robust import RobustCloud
+from tests.attacks.test_attacker_twin import HONEST, LIAR, make_run
+from tests.protocol.security.test_update_filter import ALL, LAYOUT, OWN
 from tests.toys import Outcome, Pull, play, toy
 
 

@@ -13,7 +13,7 @@ from typer.testing import CliRunner, Result
 
 from p2pftl.audit import statistics
 from p2pftl.cli.main import app
-from p2pftl.learning.dp_sgd import NoiseSource
+from p2pftl.learning.privacy.dp_sgd import NoiseSource
 from tests.private_data import write_private_scenario
 from tests.runs import here
 

@@ -23,12 +23,12 @@ from p2pftl.compare.fairness_checks import (
 )
 from p2pftl.compare.run_matrix import BASE_VARIANT, Variant, build_cells, load_variants
 from p2pftl.errors import UsageError
-from p2pftl.gossip.partners import NoPartners
 from p2pftl.learning.batching import samples_seen
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.strategies.partners import NoPartners
 
 EIGHT = """
 name: eight

@@ -8,26 +8,26 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.compare.bounds import add_bounds, apply_seed
-from p2pftl.compare.compare import ComparisonOptions, _write_result_files
-from p2pftl.compare.fairness_checks import check_fairness, get_fairness_conditions
-from p2pftl.compare.html_report import ComparisonInfo, render_comparison_page
-from p2pftl.compare.progress_view import ComparisonProgress
-from p2pftl.compare.run_matrix import Cell, Variant, load_variants
-from p2pftl.compare.run_results import (
+from p2pftl.compare.analysis.run_results import (
     COST_METRICS,
     Evaluation,
     RunResult,
     collect_run_result,
 )
-from p2pftl.compare.table import ComparisonResults, format_summary_csv, parse_target
+from p2pftl.compare.analysis.table import ComparisonResults, format_summary_csv, parse_target
+from p2pftl.compare.bounds import add_bounds, apply_seed
+from p2pftl.compare.compare import ComparisonOptions, _write_result_files
+from p2pftl.compare.fairness_checks import check_fairness, get_fairness_conditions
+from p2pftl.compare.output.html_report import ComparisonInfo, render_comparison_page
+from p2pftl.compare.output.progress_view import ComparisonProgress
+from p2pftl.compare.run_matrix import Cell, Variant, load_variants
 from p2pftl.errors import UsageError
 from p2pftl.events import RunPlanned, Scored
 from p2pftl.learning.config import CLASSIFICATION_METRICS
-from p2pftl.observe.summary import RunSummary
+from p2pftl.results.summary import RunSummary
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.tasks.detection.config import DETECTION_METRICS
-from tests.runner.test_detection import SCENARIO
+from tests.runner.end_to_end.test_detection import SCENARIO
 
 TABLED = (*DETECTION_METRICS.keys, "worst_map_50")
 LEVELS = {"base": 0.6, "single": 0.5, "local": 0.3, "pooled": 0.7}

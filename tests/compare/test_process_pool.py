@@ -19,15 +19,15 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.compare.compare import COMPARISON_FILE
+from p2pftl.compare.output.progress_view import ComparisonProgress
 from p2pftl.compare.process_pool import FinishedProcess, RunProcessPool
-from p2pftl.compare.progress_view import ComparisonProgress
 from p2pftl.compare.run_matrix import Cell
 from p2pftl.runner.signals import InterruptHandler
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import Plan, compile_plan
 from tests.cli.test_main import plain
 from tests.compare.test_run_matrix import TINY
-from tests.runner.test_two_stage import base
+from tests.runner.end_to_end.test_two_stage import base
 from tests.runs import write_scenario
 
 QUICK = """

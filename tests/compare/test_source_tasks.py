@@ -17,7 +17,7 @@ from p2pftl.compare.fairness_checks import describe_differences, get_fairness_co
 from p2pftl.compare.run_matrix import build_cells, expand_grid, list_source_cells, load_variants
 from p2pftl.errors import UsageError
 from p2pftl.scenario.plan import compile_plan
-from tests.runner.test_two_stage import base, pair
+from tests.runner.end_to_end.test_two_stage import base, pair
 from tests.runs import write_scenario
 
 VARIANTS = {

@@ -13,24 +13,29 @@ from typing import Any, Literal
 import numpy as np
 
 from p2pftl import events
-from p2pftl.cloud.fedavg import FedAvg
-from p2pftl.cloud.server_optimizers import FedAdam, FedAvgM
-from p2pftl.cloud.swarm_leader import SwarmLeader
-from p2pftl.gossip.frames import DISHONEST_CODES, Frame, FrameHeader, pack_frame_header
-from p2pftl.gossip.mixing import Similarity
-from p2pftl.gossip.pace import Synchronous
-from p2pftl.gossip.round_proofs import pack_proofs
-from p2pftl.gossip.sealing import Payload
 from p2pftl.params import ParameterLayout, Vector
-from p2pftl.participants.event_queue import Message, Participant
+from p2pftl.protocol.event_queue import Message, Participant
+from p2pftl.protocol.security.encryption import Payload
+from p2pftl.protocol.transport.messages import (
+    DISHONEST_CODES,
+    Frame,
+    FrameHeader,
+    pack_frame_header,
+)
+from p2pftl.protocol.transport.round_proofs import pack_proofs
 from p2pftl.rng import make_generator
+from p2pftl.simulation.conductor import Conductor, incident_events
+from p2pftl.simulation.local import LocalSwarm
 from p2pftl.state_codec import pack_state
-from p2pftl.swarm.conductor import Conductor, incident_events
-from p2pftl.swarm.local import LocalSwarm
+from p2pftl.strategies.mixing import Similarity
+from p2pftl.strategies.pace import Synchronous
+from p2pftl.strategies.server.fedavg import FedAvg
+from p2pftl.strategies.server.optimizers import FedAdam, FedAvgM
+from p2pftl.strategies.server.swarm_leader import SwarmLeader
+from tests.fault_simulator.scenario import draw_scenario
+from tests.fault_simulator.simulate import MemoryStore
+from tests.fault_simulator.task import GoalTask
 from tests.fuzzing.mutations import choose, damage_frame, draw_lie, mutate_bytes
-from tests.simulation.scenario import draw_scenario
-from tests.simulation.simulate import MemoryStore
-from tests.simulation.task import GoalTask
 from tests.toys import Toy, make_outcome
 
 Mode = Literal["damaged", "mutated", "lying"]

@@ -9,7 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.gossip.frames import (
+from p2pftl.params import ParameterLayout, Ranges, count_elements
+from p2pftl.protocol.interfaces import LIFECYCLES, DeviceStatus
+from p2pftl.protocol.security.encryption import Payload
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.protocol.transport.messages import (
     FRAME_KINDS,
     HEADER_INTEGER_RANGES,
     MAX_HEADER_NUMBER,
@@ -17,10 +21,6 @@ from p2pftl.gossip.frames import (
     FrameHeader,
     hash_payload,
 )
-from p2pftl.gossip.interfaces import LIFECYCLES, DeviceStatus
-from p2pftl.gossip.sealing import Payload
-from p2pftl.params import ParameterLayout, Ranges, count_elements
-from p2pftl.participants.settings import ProtocolSettings
 
 INTEGERS = (-(2**63), -2, -1, 0, 1, 2, 63, 1023, 10**9, 2**23 - 1, 2**31 - 1, 2**31, 2**40 - 1,
             2**63 - 1, 2**64 - 1)  # fmt: skip

@@ -18,9 +18,9 @@ from torch import nn
 import p2pftl
 from p2pftl.errors import P2pftlError
 from p2pftl.events import RoundDone
-from p2pftl.gossip.aggregators import WeightedMean
-from p2pftl.observe.console_log import QuietDisplay
+from p2pftl.report.terminal.console_log import QuietDisplay
 from p2pftl.scenario.notebook_code import write_module
+from p2pftl.strategies.aggregators import WeightedMean
 from tests.inference.conftest import describe_pictures, train
 from tests.runs import here
 

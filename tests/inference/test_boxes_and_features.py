@@ -18,8 +18,8 @@ from p2pftl.inference.trained_model import load_model
 from p2pftl.tasks.detection.model import Detector
 from p2pftl.tasks.detection.policy import Detection
 from p2pftl.tasks.interfaces import DataShape
-from tests.imaging.hospital import make_slice, save, write_studies
-from tests.imaging.test_hospital_files import lay_patient
+from tests.data.hospital import make_slice, save, write_studies
+from tests.data.sources.test_hospital_files import lay_patient
 from tests.inference.conftest import describe_pictures, train
 
 EDGES = list(BOX_COLUMNS[2:])

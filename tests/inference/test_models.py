@@ -22,9 +22,9 @@ import p2pftl
 from p2pftl.cli.main import app
 from p2pftl.errors import P2pftlError
 from p2pftl.scenario.load import load_scenario
-from tests.imaging.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti
-from tests.imaging.hospital import make_slice, save, write_studies
-from tests.imaging.test_hospital_files import lay_patient
+from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti
+from tests.data.hospital import make_slice, save, write_studies
+from tests.data.sources.test_hospital_files import lay_patient
 from tests.inference.conftest import describe_pictures, list_test_files, train
 
 ROOT = Path(__file__).parents[2]

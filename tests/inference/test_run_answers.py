@@ -69,7 +69,9 @@ def test_changed_parameters_fail_although_their_digest_is_right(
 def test_a_network_that_is_rebuilt_wrongly_fails(
     run: p2pftl.Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pftl.learning.models.Normalise.forward", lambda _, images: images)
+    monkeypatch.setattr(
+        "p2pftl.learning.networks.models.Normalise.forward", lambda _, images: images
+    )
     with pytest.raises(P2pftlError, match=r"E502.*otherwise than in its run"):
         run.twin("ct-01")
 

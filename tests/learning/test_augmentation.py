@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pftl.learning.augmentation import augment_images
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
 from p2pftl.learning.training import fit_model
 from p2pftl.learning.transfer import Full
 from p2pftl.params import Vector

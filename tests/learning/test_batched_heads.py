@@ -9,7 +9,7 @@ from p2pftl.learning.batched_heads import MIN_BATCHED_TWINS, can_batch_heads
 from p2pftl.learning.config import Backbone, FeatureCache, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import CurrentData, FitDiverged, FitResult, PendingFit
-from p2pftl.learning.models import CPU_FP32, Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.models import CPU_FP32, Model, ModelSpec, prepare_torch
 from p2pftl.learning.transfer import FedProx, Full, GradualUnfreezing, Head, Transfer
 from p2pftl.params import Vector
 from p2pftl.tasks.classification.task import ClassificationTask

@@ -12,12 +12,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from p2pftl.imaging.cohort import Cohort
-from p2pftl.learning.backbones import BACKBONES
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Compute, FeatureCache, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
 from p2pftl.learning.metrics import score_model
-from p2pftl.learning.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.backbones import BACKBONES
+from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
 from p2pftl.learning.training import fit_model
 from p2pftl.learning.training_loop import TrainingResult, count_frozen_groups
 from p2pftl.learning.transfer import FedRep, Full, GradualUnfreezing, Head, Transfer

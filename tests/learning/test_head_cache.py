@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from p2pftl.learning.config import Backbone, Compute, FeatureCache, ModelSpec, Recipe
-from p2pftl.learning.flat_module import FlatModule
 from p2pftl.learning.head_cache import HeadCache
 from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.transfer import Head
 from p2pftl.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.tasks.network_learner import NetworkLearner, build_learner

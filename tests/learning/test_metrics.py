@@ -14,7 +14,7 @@ from p2pftl.learning.metrics import (
     encode_predictions,
     score_model,
 )
-from p2pftl.learning.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
 from tests.learning.blobs import blobs
 
 prepare_torch()

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.models import prepare_torch
+from p2pftl.learning.networks.models import prepare_torch
 from p2pftl.learning.optimizer import MOMENT_NAMES, FlatOptimizer
 
 prepare_torch()

@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 import torch
 
+from p2pftl.data.cohort import Cohort
 from p2pftl.errors import DataError
-from p2pftl.imaging.cohort import Cohort
-from p2pftl.learning.backbones import BACKBONES
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import FitDiverged
 from p2pftl.learning.metrics import score_model
-from p2pftl.learning.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.backbones import BACKBONES
+from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
 from p2pftl.learning.training import compute_log_priors, fit_model
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import FedRep, Full, GradualUnfreezing, TrainingPlan, Transfer

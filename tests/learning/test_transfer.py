@@ -6,7 +6,7 @@ import torch
 
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.models import Model, ModelSpec, get_model_layout, prepare_torch
+from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
 from p2pftl.learning.training import fit_model
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import (

@@ -17,12 +17,12 @@ from p2pftl import events
 from p2pftl.attacks.interfaces import ScriptedAttack
 from p2pftl.attacks.model_poisoning import SignFlip
 from p2pftl.cli.main import app
-from p2pftl.gossip.aggregators import WeightedMean
-from p2pftl.gossip.robust import CoordinateMedian, NearestNeighbourAveraging
-from p2pftl.gossip.screen import OPPOSED, OUTLYING
-from p2pftl.observe.live import LiveDisplay
-from p2pftl.observe.run_state import RunState
+from p2pftl.protocol.security.update_filter import OPPOSED, OUTLYING
+from p2pftl.report.terminal.live import LiveDisplay
+from p2pftl.results.run_state import RunState
 from p2pftl.runner.doubt_check import DoubtCheck
+from p2pftl.strategies.aggregators import WeightedMean
+from p2pftl.strategies.robust import CoordinateMedian, NearestNeighbourAveraging
 from tests.runs import here
 
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "attack.yaml"

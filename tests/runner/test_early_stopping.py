@@ -14,15 +14,15 @@ import numpy as np
 import pytest
 
 from p2pftl.events import Event, Scored, StoppedEarly, TwinDone
-from p2pftl.gossip.pace import Asynchronous, Synchronous
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.params import Vector
-from p2pftl.participants.settings import CloudSettings
+from p2pftl.protocol.settings import CloudSettings
 from p2pftl.runner.early_stopping import EarlyStopping
 from p2pftl.scenario.schema import StopSection
-from p2pftl.swarm.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
-from p2pftl.swarm.conductor import Conductor, incident_events
-from p2pftl.swarm.local import LocalSwarm
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
+from p2pftl.simulation.conductor import Conductor, incident_events
+from p2pftl.simulation.local import LocalSwarm
+from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.world.incidents import Crash, Join, Leave, Outage
 from p2pftl.world.links import Link
 from tests.runs import STORM, finished, here, write_scenario

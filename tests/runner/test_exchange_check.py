@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from p2pftl.events import Event, FrameHeard, FrameRefused, FrameSent, RunPlanned
-from p2pftl.gossip.pace import Asynchronous, Synchronous
 from p2pftl.runner.exchange_check import ExchangeCheck
-from p2pftl.swarm.local import LocalSwarm
+from p2pftl.simulation.local import LocalSwarm
+from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.world.device_incidents import HuDrift
 from p2pftl.world.incidents import Incident, SlowScanner
 from p2pftl.world.links import Link

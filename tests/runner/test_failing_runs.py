@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.runner.run_folder import RunFolder
-from tests.imaging import ct_file
+from tests.data import ct_file
 from tests.runs import here, run_in_new_process, write_scenario
 
 Case = Callable[[Path], dict[str, Any]]

@@ -16,14 +16,14 @@ import pytest
 from p2pftl import state_codec
 from p2pftl.errors import CheckpointError
 from p2pftl.events import Event, RunFinished, TwinDone
-from p2pftl.observe.record import EventRecorder
+from p2pftl.results.record import EventRecorder
 from p2pftl.runner.event_sinks import DivergedFits
 from p2pftl.runner.run_folder import STATE_FOLDER
 from p2pftl.runner.signals import TIME_LIMIT_EXIT_CODE
 from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, write_state_file
+from p2pftl.simulation.local import LocalSwarm
 from p2pftl.state_codec import pack_state
-from p2pftl.swarm.checkpoint_store import Checkpoint, CheckpointHistory, write_state_file
-from p2pftl.swarm.local import LocalSwarm
 from tests.runs import (
     COMMAND,
     STORM,

@@ -18,10 +18,10 @@ from typer.testing import CliRunner
 
 from p2pftl import events as facts
 from p2pftl.cli.main import app
-from p2pftl.observe import record
+from p2pftl.results import record
 from p2pftl.rng import make_generator
 from p2pftl.scenario.load import load_scenario
-from tests.imaging import ct_file
+from tests.data import ct_file
 from tests.runs import STORM, Ran, finished, here, write_scenario
 
 KEYS = {
@@ -167,7 +167,7 @@ def test_the_models_on_disk_are_those_whose_hash_was_recorded(first: Ran) -> Non
     assert sum(tensor.size for tensor in vectors["ct-01"].values()) == layout["parameters"]
     done = {event.twin: event.model for event in first.of(facts.TwinDone)}
     from p2pftl.learning.config import ModelSpec
-    from p2pftl.learning.models import get_model_layout
+    from p2pftl.learning.networks.models import get_model_layout
 
     for name, tensors in vectors.items():
         whole = get_model_layout(ModelSpec(), 2).flatten(tensors)

@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.errors import UsageError
-from p2pftl.gossip.key_files import open_key_folder, read_private_keys
-from p2pftl.gossip.sealing import FrameSealer
+from p2pftl.protocol.security.encryption import FrameSealer
+from p2pftl.protocol.security.key_files import open_key_folder, read_private_keys
 from p2pftl.runner.run_keys import KEYS_FILE, create_run_keys, load_run_keys
 from p2pftl.scenario.security import SecuritySection
 from tests.runs import here, write_scenario

@@ -17,9 +17,10 @@ from typing import Any
 import pytest
 
 from p2pftl import events as facts
-from p2pftl.observe import record, report
+from p2pftl.report.pages import run_report
+from p2pftl.results import record
 from p2pftl.runner.signals import InterruptHandler
-from p2pftl.swarm import processes
+from p2pftl.simulation import processes
 from tests.runs import STORM, Watched, strays, write_scenario
 
 LONG: dict[str, Any] = {
@@ -78,7 +79,7 @@ def check_folder(run: Watched) -> None:
     if any(twin["rounds"] for twin in found["twins"].values()):
         assert len(list((run.out / "models").glob("*.safetensors"))) == len(found["twins"])
         assert list((run.out / "state").glob("checkpoint-*/contents.state"))
-    assert report.write_run_report(run.out).exists()
+    assert run_report.write_run_report(run.out).exists()
 
 
 # ---------------------------------------------------------------------- two moments

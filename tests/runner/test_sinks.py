@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.events import Event, Merged
-from p2pftl.observe.record import EVENTS_FILE, read_events
+from p2pftl.results.record import EVENTS_FILE, read_events
 from p2pftl.runner.run import run_scenario
 from p2pftl.scenario.load import load_scenario
 from tests.runs import ROOT, here

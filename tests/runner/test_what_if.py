@@ -13,15 +13,15 @@ from safetensors.numpy import save_file
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from p2pftl.device.simulator import SimulatedScanner
-from p2pftl.device.text_view import DEVICE_LOG_SUFFIX
+from p2pftl.data.scanner import Scanner
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError
-from p2pftl.imaging.scanner import Scanner
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.models import Model
-from p2pftl.observe.device_logs import DeviceLogWriter
+from p2pftl.learning.networks.models import Model
+from p2pftl.results.device_logs import DeviceLogWriter
 from p2pftl.runner.what_if import score_rescanned_slices
-from tests.observe.devices import simulate_events
+from p2pftl.scanner.simulator.device import SimulatedScanner
+from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
+from tests.report.devices import simulate_events
 
 NOW = Scanner()
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from p2pftl.gossip.gates import GainGate, MeasuringGate
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.strategies.gates import GainGate, MeasuringGate
 from tests.scenario.conftest import Refusal, Write
 
 BOXES = "{use: phantom_boxes}"

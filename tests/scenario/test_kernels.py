@@ -4,9 +4,9 @@ import pytest
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from p2pftl.device.faults import ScheduledFault
-from p2pftl.device.simulator import SimulatedScanner
 from p2pftl.errors import ScenarioError
+from p2pftl.scanner.simulator.device import SimulatedScanner
+from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scenario.load import load_scenario
 
 BASE = "rounds: 1\nseed: 1\ntopology: {use: ring, twins: 3}\ndata: {use: phantom}\ndevice: {}\n"

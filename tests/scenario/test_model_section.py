@@ -16,10 +16,10 @@ from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec, ModelSpec
 from p2pftl.policy_files import copy_policy_files
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.schema import build_json_schema
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.scenario.yaml_text import parse_yaml
 from tests.scenario.conftest import Refusal, Write, text
 
 NETWORK = """

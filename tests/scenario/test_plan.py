@@ -22,12 +22,11 @@ from typer.testing import CliRunner
 
 from p2pftl import events
 from p2pftl.cli.main import app
+from p2pftl.data.cohort import Catalogue, DataSource
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError, ScenarioError
-from p2pftl.imaging.cohort import Catalogue, DataSource
-from p2pftl.imaging.images import Images
-from p2pftl.imaging.phantom import Phantom
-from p2pftl.imaging.scanner import Scanner
-from p2pftl.scenario.device_checks import convert_device_faults
+from p2pftl.scenario.checks.devices import convert_device_faults
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.participant_factory import describe_twin
@@ -35,6 +34,7 @@ from p2pftl.scenario.plan import Plan, add_network, compile_plan
 from p2pftl.scenario.process_packing import order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import DeviceSection, Scenario
 from p2pftl.scenario.topology_file import read_topology
+from p2pftl.synthetic.sources.thorax import Phantom
 from p2pftl.world.device_incidents import HuDrift
 from p2pftl.world.incidents import DeviceFault
 from p2pftl.world.topologies import Complete, Ring
@@ -673,7 +673,8 @@ def test_what_a_twin_imports_is_imported_before_it_is_forked(
     plan = make_plan(tmp_path, base, device={}).prepare_data(lambda *_: None)
     (tmp_path / "twin").write_bytes(pickle.dumps(plan.make_participant_factory(None)))
     code = (
-        "import pickle, sys\nfrom pathlib import Path\nfrom p2pftl.swarm.fast_start.prefork"
+        "import pickle, sys\nfrom pathlib import Path\nfrom"
+        " p2pftl.simulation.ray.fast_start.prefork"
         " import _import_all_but_ray\n_import_all_but_ray()\nfactory ="
         f" pickle.loads(Path({str(tmp_path / 'twin')!r}).read_bytes())\nknown ="
         " set(sys.modules)\nfactory('ct-01')\nprint(sorted({'pydicom', 'scipy.interpolate',"

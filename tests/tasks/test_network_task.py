@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from p2pftl.data.cohort import Cohort
 from p2pftl.errors import ScenarioError
-from p2pftl.imaging.cohort import Cohort
 from p2pftl.learning.config import Compute, Recipe
 from p2pftl.learning.interfaces import CurrentData, FitDiverged, Task
 from p2pftl.learning.transfer import Full

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from p2pftl.device.faults import FAULT_KINDS, INSTANT_FAULTS, ScheduledFault
 from p2pftl.errors import ScenarioError
+from p2pftl.scanner.simulator.faults import FAULT_KINDS, INSTANT_FAULTS, ScheduledFault
 from p2pftl.world.device_incidents import (
     TIME_FIELDS,
     AirCalibration,

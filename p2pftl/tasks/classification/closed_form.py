@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.distillation.policies import ClosedForm
 from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
 from p2pftl.params import Vector
+from p2pftl.strategies.knowledge.policies import ClosedForm
 from p2pftl.tasks.classification.discriminant import StatisticsTask
 
 

@@ -9,14 +9,11 @@ from typing import Any, TypeVar
 import numpy as np
 from torch import Tensor
 
-from p2pftl.distillation.class_statistics import (
-    compute_class_statistics,
-    count_classes,
-)
-from p2pftl.distillation.policies import Discriminant, StatisticsHead
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.distillation.class_statistics import compute_class_statistics, count_classes
 from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
 from p2pftl.params import Vector
+from p2pftl.strategies.knowledge.policies import Discriminant, StatisticsHead
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
 
 P = TypeVar("P", bound=StatisticsHead)

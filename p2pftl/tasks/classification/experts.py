@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad, scaled_dot_product_attention
 
-from p2pftl.distillation.experts import Experts
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
 from p2pftl.learning.training import compute_class_loss
 from p2pftl.params import Vector
 from p2pftl.rng import derive_seed
+from p2pftl.strategies.knowledge.experts import Experts
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
 
 FREE = 0

@@ -9,8 +9,8 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 from torch import Tensor
 
-from p2pftl.distillation.interfaces import ParameterExtension
 from p2pftl.learning.batching import samples_seen
+from p2pftl.learning.distillation.interfaces import ParameterExtension
 from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, RoundWorkload
 from p2pftl.params import ParameterLayout, Vector
 from p2pftl.tasks.classification.task import ClassificationTask

@@ -9,9 +9,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from p2pftl.distillation.control_variates import Scaffold
-from p2pftl.distillation.experts import Experts
-from p2pftl.distillation.policies import (
+from p2pftl.learning.config import CLASSIFICATION_METRICS, CustomModelSpec
+from p2pftl.metrics import ImageMetric, MetricSet
+from p2pftl.params import ParameterLayout
+from p2pftl.rng import derive_seed
+from p2pftl.strategies.knowledge.experts import Experts
+from p2pftl.strategies.knowledge.policies import (
     ClosedForm,
     Discriminant,
     Prototypes,
@@ -19,10 +22,7 @@ from p2pftl.distillation.policies import (
     extend_layout,
     has_extra_parameters,
 )
-from p2pftl.learning.config import CLASSIFICATION_METRICS, CustomModelSpec
-from p2pftl.metrics import ImageMetric, MetricSet
-from p2pftl.params import ParameterLayout
-from p2pftl.rng import derive_seed
+from p2pftl.strategies.knowledge.scaffold import Scaffold
 from p2pftl.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
     DataKind,
@@ -35,9 +35,9 @@ from p2pftl.tasks.interfaces import (
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from p2pftl.imaging.cohort import Cohort
-    from p2pftl.learning.flat_module import FlatModule
+    from p2pftl.data.cohort import Cohort
     from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.networks.flat_module import FlatModule
     from p2pftl.tasks.classification.task import ClassificationTask
 
 
@@ -62,7 +62,7 @@ class Classification(TaskPolicy):
         return f"to tell apart {join_names(classes)}"
 
     def get_layout(self, data: DataShape) -> ParameterLayout:
-        from p2pftl.learning.custom_model import build_model, find_layout
+        from p2pftl.learning.networks.custom_model import build_model, find_layout
 
         classes = len(data.classes)
         if data.model.weights is None:
@@ -70,7 +70,7 @@ class Classification(TaskPolicy):
         return build_model(data.model, classes, 0).layout  # checks that the weights fit
 
     def build_inference_network(self, data: DataShape, seed: int) -> FlatModule:
-        from p2pftl.learning.custom_model import build_model
+        from p2pftl.learning.networks.custom_model import build_model
 
         return build_model(data.model, len(data.classes), seed)
 
@@ -83,8 +83,8 @@ class Classification(TaskPolicy):
         return tabulate_classes(compute_answers(network, cohort), card["classes"])
 
     def build_task(self, setup: TwinSetup) -> Task:
-        from p2pftl.learning.custom_model import build_model
         from p2pftl.learning.feature_cache import CachedFeatures
+        from p2pftl.learning.networks.custom_model import build_model
         from p2pftl.tasks.classification.task import ClassificationTask
 
         spec, classes = setup.data.model, len(setup.data.classes)
@@ -130,7 +130,7 @@ def _extend_task(task: ClassificationTask, setup: TwinSetup) -> Task:
         return task
     layout = extend_layout(task.layout, spec, policy)
     if isinstance(policy, Proxy):
-        from p2pftl.learning.custom_model import build_model
+        from p2pftl.learning.networks.custom_model import build_model
         from p2pftl.tasks.classification.proxy import ProxyTask
 
         seed = derive_seed(setup.seed, "proxy")

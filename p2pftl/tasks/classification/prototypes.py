@@ -10,11 +10,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.distillation.losses import fit_with_distillation
-from p2pftl.distillation.policies import Prototypes
-from p2pftl.distillation.prototypes import sum_class_embeddings
+from p2pftl.learning.distillation.losses import fit_with_distillation
+from p2pftl.learning.distillation.prototypes import sum_class_embeddings
 from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
 from p2pftl.params import Vector, count_elements
+from p2pftl.strategies.knowledge.policies import Prototypes
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
 
 

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.distillation.losses import PeerModel, fit_with_distillation
-from p2pftl.distillation.policies import Proxy
+from p2pftl.learning.distillation.losses import PeerModel, fit_with_distillation
 from p2pftl.learning.interfaces import CurrentData, FitDiverged, FitResult, OptimizerState, Teacher
-from p2pftl.learning.models import Model
+from p2pftl.learning.networks.models import Model
 from p2pftl.params import Vector, count_elements
+from p2pftl.strategies.knowledge.policies import Proxy
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
 
 

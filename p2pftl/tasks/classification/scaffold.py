@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.distillation.control_variates import Scaffold, sum_step_lengths
-from p2pftl.distillation.losses import fit_with_distillation
+from p2pftl.learning.distillation.losses import fit_with_distillation
 from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
 from p2pftl.params import Vector, count_elements, gather_ranges, scatter_ranges
+from p2pftl.strategies.knowledge.scaffold import Scaffold, sum_step_lengths
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
 
 

@@ -12,9 +12,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.distillation.losses import compute_embeddings, fit_with_teachers
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.batched_heads import (
     MAX_BATCHED_TWINS,
     MIN_BATCHED_TWINS,
@@ -23,6 +21,8 @@ from p2pftl.learning.batched_heads import (
 )
 from p2pftl.learning.batching import split_into_batches
 from p2pftl.learning.config import Recipe
+from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
+from p2pftl.learning.distillation.losses import compute_embeddings, fit_with_teachers
 from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
 from p2pftl.learning.interfaces import (
     CurrentData,
@@ -32,7 +32,7 @@ from p2pftl.learning.interfaces import (
     Teacher,
 )
 from p2pftl.learning.metrics import flatten_score, iterate_logits, score_logits
-from p2pftl.learning.models import Model
+from p2pftl.learning.networks.models import Model
 from p2pftl.learning.training import (
     ClassificationObjective,
     compute_log_priors,

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pftl.learning.config import Backbone, ModelSpec
-from p2pftl.learning.weights import load_pretrained_weights
+from p2pftl.learning.networks.weights import load_pretrained_weights
 from p2pftl.params import ParameterLayout, TensorKind, Vector
 from p2pftl.rng import make_generator
 from p2pftl.tasks.detection.cascade import Detections

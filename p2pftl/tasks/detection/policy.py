@@ -24,7 +24,7 @@ from p2pftl.tasks.interfaces import (
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from p2pftl.imaging.cohort import Cohort
+    from p2pftl.data.cohort import Cohort
     from p2pftl.learning.interfaces import Task
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pftl.imaging.boxes import BoxCohort
+from p2pftl.data.boxes import BoxCohort
 from p2pftl.learning.augmentation import ImageMoves
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import Batch, CurrentData
@@ -79,7 +79,7 @@ class DetectionTask(LocalTask):
         self, cohort: BoxCohort, detections: Sequence[Detections], path: Path
     ) -> None:
         """Draw the first images with findings, and in each as many of the best detections."""
-        from p2pftl.imaging.previews import write_detections  # imports Pillow
+        from p2pftl.data.previews import write_detections  # imports Pillow
 
         rows = [row for row, kinds in enumerate(cohort.kinds) if len(kinds)][:PREVIEW_IMAGES]
         if rows:

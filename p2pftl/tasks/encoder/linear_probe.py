@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.params import Vector
 from p2pftl.tasks.encoder.model import UniversalModel, replace_encoder
 

@@ -12,8 +12,8 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from p2pftl.data.cohort import Cohort
 from p2pftl.errors import DataError
-from p2pftl.imaging.cohort import Cohort
 from p2pftl.learning.augmentation import augment_images
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import Batch, CurrentData, RoundWorkload

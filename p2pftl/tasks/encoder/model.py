@@ -15,11 +15,11 @@ import torch
 from torch import Tensor, nn
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.backbones import GroupedNetwork
 from p2pftl.learning.config import Compute
-from p2pftl.learning.models import CPU_FP32, Model, find_leaf_modules
-from p2pftl.learning.precision import resolve_compute
-from p2pftl.learning.weights import load_pretrained_weights
+from p2pftl.learning.networks.backbones import GroupedNetwork
+from p2pftl.learning.networks.models import CPU_FP32, Model, find_leaf_modules
+from p2pftl.learning.networks.precision import resolve_compute
+from p2pftl.learning.networks.weights import load_pretrained_weights
 from p2pftl.params import ParameterLayout, TensorKind, Vector
 from p2pftl.rng import make_generator
 from p2pftl.tasks.encoder.config import EncoderSpec

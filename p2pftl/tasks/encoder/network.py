@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from p2pftl.learning.backbones import GroupedNetwork
+from p2pftl.learning.networks.backbones import GroupedNetwork
 from p2pftl.tasks.encoder.config import ENCODER_STRIDE, EncoderSpec
 
 BODY_GROUPS = (("stem",), ("block1",), ("block2",), ("block3",))

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from annotated_types import Ge, Interval, Le, MultipleOf
 
-from p2pftl.gossip.partners import NoPartners
 from p2pftl.learning.transfer import FedPer, FedRep, Full, Head
 from p2pftl.metrics import ImageMetric, MetricSet
 from p2pftl.params import ParameterLayout
+from p2pftl.strategies.partners import NoPartners
 from p2pftl.tasks.classification.policy import tabulate_classes
 from p2pftl.tasks.encoder.config import (
     FINE_TUNING_STARTS,
@@ -39,7 +39,7 @@ from p2pftl.tasks.interfaces import (
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from p2pftl.imaging.cohort import Cohort
+    from p2pftl.data.cohort import Cohort
     from p2pftl.learning.interfaces import Task
     from p2pftl.tasks.encoder.model import UniversalModel
 

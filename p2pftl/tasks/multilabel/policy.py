@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.data.cohort import Catalogue, Cohort
 from p2pftl.errors import DataError
-from p2pftl.imaging.cohort import Catalogue, Cohort
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.tasks.target_task import TargetTask
 

@@ -13,8 +13,8 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt
 
+from p2pftl.data.cohort import Catalogue, Cohort
 from p2pftl.errors import DataError
-from p2pftl.imaging.cohort import Catalogue, Cohort
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import Batch
 from p2pftl.metrics import Metric, MetricSet

@@ -10,7 +10,7 @@ import numpy.typing as npt
 from scipy.ndimage import binary_erosion, find_objects
 from scipy.spatial import KDTree
 
-from p2pftl.imaging.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.cohort import VolumeCohort
 
 Mask = npt.NDArray[np.bool_]
 

@@ -11,7 +11,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.imaging.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.tasks.interfaces import Batch, RowIndices
 
 Corner = tuple[int, ...]

@@ -11,7 +11,7 @@ from PIL import Image, ImageDraw, ImageFont
 from scipy.ndimage import binary_erosion
 
 from p2pftl.atomic_write import make_private_folder
-from p2pftl.imaging.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.tasks.segmentation.metrics import compute_dice
 from p2pftl.tasks.segmentation.patches import scale_to_window
 

@@ -29,7 +29,7 @@ from p2pftl.tasks.network_task import NetworkTask
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from p2pftl.imaging.volumes.cohort import VolumeCohort
+    from p2pftl.data.volumes.cohort import VolumeCohort
 
 SEGMENTATION_METRICS = MetricSet(
     (

@@ -11,7 +11,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.imaging.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.tasks.segmentation.patches import cut_input, scale_to_window
 
 OVERLAP = 0.25  # least share of a window that the next one covers again

@@ -5,15 +5,15 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pftl.distillation.class_statistics import (
+from p2pftl.learning.distillation.class_statistics import (
     RIDGE_TEMPERATURE,
     compute_class_statistics,
     fit_ridge_regression,
 )
-from p2pftl.distillation.losses import compute_embeddings
-from p2pftl.distillation.policies import ClosedForm, extend_layout
+from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.transfer import Full
+from p2pftl.strategies.knowledge.policies import ClosedForm, extend_layout
 from p2pftl.tasks.classification.closed_form import ClosedFormTask
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.tasks.classification.test_discriminant import COHORTS, MODEL, RECIPE, SPEC, START, points

@@ -10,23 +10,23 @@ import numpy as np
 import pytest
 import torch
 
-from p2pftl.distillation.class_statistics import (
+from p2pftl.data.cohort import Cohort
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.distillation.class_statistics import (
     compute_class_statistics,
     fit_linear_discriminant,
     get_class_counts,
     set_head_from_statistics,
 )
-from p2pftl.distillation.losses import EmbeddingHook, compute_embeddings
-from p2pftl.distillation.policies import Discriminant, extend_layout
-from p2pftl.errors import ScenarioError
-from p2pftl.imaging.cohort import Cohort
-from p2pftl.learning.backbones import BACKBONES
-from p2pftl.learning.config import Recipe
-from p2pftl.learning.custom_model import check_embeddings
+from p2pftl.learning.distillation.losses import EmbeddingHook, compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.models import Model, ModelSpec, get_model_layout, prepare_torch
+from p2pftl.learning.networks.backbones import BACKBONES
+from p2pftl.learning.networks.custom_model import check_embeddings
+from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
 from p2pftl.learning.transfer import Full, Head
 from p2pftl.params import Vector
+from p2pftl.strategies.knowledge.policies import Discriminant, extend_layout
 from p2pftl.tasks.classification.discriminant import DiscriminantTask
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs

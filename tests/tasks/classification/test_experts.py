@@ -11,16 +11,16 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
-from p2pftl.distillation.experts import Experts
-from p2pftl.distillation.policies import ClosedForm, extend_layout
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import Teacher
 from p2pftl.learning.transfer import Head
 from p2pftl.scenario.load import load_scenario
+from p2pftl.strategies.knowledge.experts import Experts
+from p2pftl.strategies.knowledge.policies import ClosedForm, extend_layout
 from p2pftl.tasks.classification.experts import ExpertsTask, attend_to_experts, mix_experts
 from p2pftl.tasks.classification.task import ClassificationTask
-from tests.runner.test_equal_conditions import SKEWED, run_skewed
+from tests.runner.end_to_end.test_equal_conditions import SKEWED, run_skewed
 from tests.runs import write_scenario
 from tests.tasks.classification.test_closed_form import NOW, closed
 from tests.tasks.classification.test_discriminant import COHORTS, MODEL, SPEC, START

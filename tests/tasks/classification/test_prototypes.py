@@ -9,18 +9,22 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2pftl.distillation.losses import EmbeddingHook
-from p2pftl.distillation.policies import Prototypes, extend_layout, strip_extra_layout
-from p2pftl.distillation.prototypes import PrototypeLoss, compute_prototypes, sum_class_embeddings
-from p2pftl.gossip.aggregators import WeightedMean
-from p2pftl.gossip.interfaces import SharedModel, WeightedUpdate
-from p2pftl.imaging.cohort import Cohort
-from p2pftl.learning.backbones import BACKBONES
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Recipe
+from p2pftl.learning.distillation.losses import EmbeddingHook
+from p2pftl.learning.distillation.prototypes import (
+    PrototypeLoss,
+    compute_prototypes,
+    sum_class_embeddings,
+)
 from p2pftl.learning.interfaces import Batch, CurrentData
-from p2pftl.learning.models import Model, ModelSpec, get_model_layout, prepare_torch
+from p2pftl.learning.networks.backbones import BACKBONES
+from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
 from p2pftl.learning.transfer import FedPer, Full, Transfer
 from p2pftl.params import Vector, count_elements
+from p2pftl.protocol.interfaces import SharedModel, WeightedUpdate
+from p2pftl.strategies.aggregators import WeightedMean
+from p2pftl.strategies.knowledge.policies import Prototypes, extend_layout, strip_extra_layout
 from p2pftl.tasks.classification.prototypes import PrototypeTask
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs

@@ -11,7 +11,13 @@ import pytest
 import torch
 from torch.nn.functional import log_softmax, nll_loss
 
-from p2pftl.distillation.policies import (
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.interfaces import CurrentData, FitDiverged
+from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
+from p2pftl.learning.training import fit_model
+from p2pftl.learning.transfer import FedPer, Full, Head, Transfer
+from p2pftl.params import Vector
+from p2pftl.strategies.knowledge.policies import (
     PROXY_PREFIX,
     Proxy,
     extend_layout,
@@ -19,12 +25,6 @@ from p2pftl.distillation.policies import (
     has_extra_parameters,
     strip_extra_layout,
 )
-from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import CurrentData, FitDiverged
-from p2pftl.learning.models import Model, ModelSpec, get_model_layout, prepare_torch
-from p2pftl.learning.training import fit_model
-from p2pftl.learning.transfer import FedPer, Full, Head, Transfer
-from p2pftl.params import Vector
 from p2pftl.tasks.classification.proxy import ProxyTask
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs

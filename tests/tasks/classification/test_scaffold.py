@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pftl.distillation.control_variates import Scaffold, sum_step_lengths
-from p2pftl.distillation.policies import extend_layout
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.transfer import FixBN
 from p2pftl.params import Vector
+from p2pftl.strategies.knowledge.policies import extend_layout
+from p2pftl.strategies.knowledge.scaffold import Scaffold, sum_step_lengths
 from p2pftl.tasks.classification.scaffold import ScaffoldTask
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs

@@ -10,12 +10,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import Backbone, FeatureCache, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.models import Model, ModelSpec, get_model_layout, prepare_torch
+from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
 from p2pftl.learning.transfer import FedBN, Full, Head, Transfer, plan_adaptation
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs

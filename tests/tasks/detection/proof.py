@@ -15,15 +15,15 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.imaging.boxes import BoxCohort
-from p2pftl.imaging.boxes_phantom import PhantomBoxes
-from p2pftl.imaging.cohort import Shard
-from p2pftl.imaging.scanner import Scanner
+from p2pftl.data.boxes import BoxCohort
+from p2pftl.data.cohort import Shard
+from p2pftl.data.scanner import Scanner
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import CurrentData, OptimizerState
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
 from p2pftl.params import Vector
+from p2pftl.synthetic.sources.boxes import PhantomBoxes
 from p2pftl.tasks.detection.config import DetectorSpec
 from p2pftl.tasks.detection.model import Detector
 from p2pftl.tasks.detection.task import DetectionTask, get_ground_truth

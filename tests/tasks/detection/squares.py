@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pftl.imaging.boxes import BoxCohort, label_images
+from p2pftl.data.boxes import BoxCohort, label_images
 from p2pftl.rng import make_generator
 
 

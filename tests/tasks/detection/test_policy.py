@@ -8,7 +8,7 @@ import numpy as np
 from safetensors.numpy import save_file
 
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.models import Model
+from p2pftl.learning.networks.models import Model
 from p2pftl.tasks.detection.model import BODY_PREFIX, Detector
 from p2pftl.tasks.detection.policy import Detection
 from p2pftl.tasks.interfaces import DataShape

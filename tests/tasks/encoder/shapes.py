@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.rng import make_generator
 from p2pftl.tasks.encoder.linear_probe import Domain
 

@@ -9,14 +9,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.models import prepare_torch
+from p2pftl.learning.networks.models import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full
-from p2pftl.participants.event_queue import Message
-from p2pftl.participants.settings import CloudSettings
-from p2pftl.swarm.interfaces import MessageDelivered
-from p2pftl.swarm.local import LocalSwarm
+from p2pftl.protocol.event_queue import Message
+from p2pftl.protocol.settings import CloudSettings
+from p2pftl.simulation.interfaces import MessageDelivered
+from p2pftl.simulation.local import LocalSwarm
 from p2pftl.tasks.encoder.config import EncoderSpec
 from p2pftl.tasks.encoder.masked_images import MaskedImageTask
 from p2pftl.tasks.encoder.model import UniversalModel

@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.models import prepare_torch
+from p2pftl.learning.networks.models import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full, Transfer
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator

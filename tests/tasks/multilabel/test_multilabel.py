@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import save_file
 from torchmetrics.functional.classification import binary_auroc, binary_average_precision
 
-from p2pftl.learning.models import Model, ModelSpec
+from p2pftl.learning.networks.models import Model, ModelSpec
 from p2pftl.tasks.interfaces import DataShape
 from p2pftl.tasks.multilabel.metrics import compute_label_metrics
 from p2pftl.tasks.multilabel.policy import Multilabel

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pftl.imaging.cohort import Cohort
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Recipe
 from p2pftl.tasks.regression.policy import Regression, compute_errors
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pftl.imaging.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.cohort import VolumeCohort
 
 STRUCTURES = ("bone", "fat")
 HU = (0, 600, -600)

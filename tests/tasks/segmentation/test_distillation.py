@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.distillation.interfaces import DistillationPolicy
-from p2pftl.distillation.policies import GCML, Distil, Mutual, Similar
 from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec, Recipe
+from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.interfaces import CurrentData, Task, Teacher
 from p2pftl.learning.transfer import Full
 from p2pftl.params import Vector
+from p2pftl.strategies.knowledge.policies import GCML, Distil, Mutual, Similar
 from p2pftl.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.tasks.segmentation.policy import Segmentation
 from tests.tasks.segmentation.spheres import STRUCTURES, make_spheres
@@ -101,7 +101,7 @@ def test_networks_with_several_outputs_learn_from_each_others_answers(
     knowledge: DistillationPolicy,
 ) -> None:
     spec = CustomModelSpec(
-        "tests.learning.test_deep_supervision:Deep", arguments=json.dumps({"form": "list"})
+        "tests.learning.networks.test_deep_supervision:Deep", arguments=json.dumps({"form": "list"})
     )
     task = build((True, True), knowledge, spec, lambda _, make: make())
     start = task.initial_parameters()

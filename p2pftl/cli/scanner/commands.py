@@ -1,0 +1,771 @@
+"""The commands of `p2pftl twin`: state, log, quality assurance and what-if of a scanner."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from p2pftl.cli.scanner import monitor as twin_monitor
+from p2pftl.cli.scanner.phantom_tables import print_phantom_checks, print_unused_limits
+from p2pftl.errors import DataError, ScenarioError, UsageError, suggest_name
+from p2pftl.results.formatting import format_count
+from p2pftl.terminal_text import print_text
+
+if TYPE_CHECKING:
+    from p2pftl.data.kernel_table import Kernel
+    from p2pftl.data.scanner import Scanner
+    from p2pftl.scanner.qa.verdicts import QaPolicy
+    from p2pftl.scanner.readers.headers import SitePhantomRule
+    from p2pftl.scanner.simulator.whatif import WhatIfPrediction
+
+_UNMEASURED_REASONS = {
+    "E310": "not DICOM",
+    "E311": "header cut short or damaged",
+    "E312": "pixels cut short or damaged",
+    "E319": "another kind of file, such as a scout or a dose report",
+    "E338": "no round phantom of at least 120 mm",
+}
+PHANTOM_FAILED = 1  # exit code
+DEFAULT_HISTORY_KINDS = (
+    "created",
+    "lifecycle",
+    "maintained",
+    "happened",
+    "quarantine",
+    "model_flag",
+    "desired",
+    "acknowledged",
+)
+
+app = typer.Typer(
+    no_args_is_help=True,
+    rich_markup_mode="rich",
+    help=(
+        "The scanner of a twin: state, log, quality assurance, what-if. Start with [bold]p2pftl"
+        " twin simulate --out DIR[/bold]."
+    ),
+)
+
+
+class ExportFormat(StrEnum):
+    """Formats of an export."""
+
+    json = "json"
+    dtdl = "dtdl"
+
+
+Place = Annotated[
+    Path,
+    typer.Argument(
+        metavar="RUN_OR_DIR",
+        help="Folder of a run or of twins, or one device log.",
+        show_default=False,
+    ),
+]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the twin.", show_default=False)]
+AnyName = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="[NAME]", help="Name of the twin; all twins by default.", show_default=False
+    ),
+]
+Local = Annotated[
+    bool,
+    typer.Option(
+        "--local",
+        help="Include private values: hashed serial number, dates of the hardware.",
+    ),
+]
+Out = Annotated[Path, typer.Option(metavar="DIR", help="Folder of the twins.")]
+PollInterval = Annotated[
+    float, typer.Option(min=0.05, max=3600, metavar="S", help="Seconds between two checks.")
+]
+SeriesTimeout = Annotated[
+    float,
+    typer.Option(
+        min=0, metavar="S", help="Seconds without a new image after which a series is complete."
+    ),
+]
+ReportTimeout = Annotated[
+    float, typer.Option(min=0, metavar="S", help="Seconds to wait for a dose report.")
+]
+
+
+PatientRule = Annotated[
+    str,
+    typer.Option(
+        "--phantom-patient",
+        metavar="PATTERN",
+        help='Pattern of the patient IDs of phantoms, such as "QA*".',
+        show_default=False,
+    ),
+]
+ProtocolRule = Annotated[
+    str,
+    typer.Option(
+        "--phantom-protocol",
+        metavar="PATTERN",
+        help="Pattern of the protocol names of phantoms.",
+        show_default=False,
+    ),
+]
+LimitsFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--limits",
+        metavar="FILE",
+        help="YAML file with limits for phantoms, per scanner and protocol.",
+        show_default=False,
+    ),
+]
+KernelsFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--kernels",
+        metavar="FILE",
+        help="YAML file whose key `kernels` adds some.",
+        show_default=False,
+    ),
+]
+ShownProtocols = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--show-protocol",
+        metavar="PATTERN",
+        help="Protocol names that hold no patient data and are kept whole. Repeatable.",
+        show_default=False,
+    ),
+]
+
+
+@app.command()
+def show(place: Place, name: AnyName = None, local: Local = False) -> int:
+    """Show the known values of a scanner with their time and source.
+
+    Without NAME one line per twin.
+    """
+    from p2pftl.scanner.readers.header_text import describe_model
+    from p2pftl.scanner.state import text_view
+
+    day_s = _get_device_day(place)
+    for twin in _list_twin_names(place, name):
+        log = text_view.load_twin_log(place, twin)
+        state = log.state
+        if name or place.is_file():
+            calendar = text_view.LogCalendar.from_log(log, day_s)
+            print_text(
+                text_view.format_device_state(state, calendar=calendar, include_private=local)
+            )
+            continue
+        model = describe_model(state.get("attributes.vendor"), state.get("attributes.model"))
+        details = " ".join(filter(None, (model, state.get("config.kernel_group"))))
+        line = f"{twin}: {state.lifecycle}, {len(log)} entries"
+        print_text(f"{line} ({details})" if details else line)
+    return 0
+
+
+@app.command()
+def history(
+    place: Place,
+    name: Name,
+    kind: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KIND", help="Show only this kind of entry. Repeatable.", show_default=False
+        ),
+    ] = None,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Show readings, exposures and phantoms as well.")
+    ] = False,
+    last: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="Show only the last N entries.", show_default=False),
+    ] = None,
+) -> int:
+    """Show the log of a scanner, oldest first: incidents, alarms, services, lifecycle states."""
+    from p2pftl.scanner.state import text_view
+    from p2pftl.scanner.state.device_state import FACT_HANDLERS
+
+    unknown = [name for name in kind or () if name not in FACT_HANDLERS]
+    if unknown:
+        fix = suggest_name(unknown[0], FACT_HANDLERS)
+        raise UsageError("E613", f"no such kind of entry: {unknown[0]}", fix=fix)
+    log = text_view.load_twin_log(place, name)
+    kinds = () if everything else tuple(kind or DEFAULT_HISTORY_KINDS)
+    calendar = text_view.LogCalendar.from_log(log, _get_device_day(place))
+    print_text(text_view.format_device_history(log, calendar=calendar, kinds=kinds, last=last or 0))
+    hidden = sum(entry.fact.kind not in kinds for entry in log.entries)
+    if hidden and not kind and not everything:
+        print_text(f"and {hidden} readings, phantoms and exposures: --all shows them")
+    return 0
+
+
+@app.command()
+def dose(place: Place, name: AnyName = None) -> int:
+    """Show DLP and CTDIvol of each protocol of a watched scanner: median and quartiles."""
+    from p2pftl.scanner.state import text_view
+
+    for twin in _list_twin_names(place, name):
+        print_text(text_view.format_protocol_doses(text_view.load_twin_log(place, twin)) + "\n")
+    print_text("median (quartiles) of the exams; an estimate is a lower bound; * hides free text")
+    return 0
+
+
+@app.command()
+def export(
+    place: Place,
+    name: Name,
+    format: Annotated[
+        ExportFormat,
+        typer.Option(help="json: an Eclipse Ditto thing; dtdl: the model of every twin."),
+    ] = ExportFormat.json,
+    local: Local = False,
+) -> int:
+    """Print a scanner's state for other programs, with unit, time and source of every value."""
+    from p2pftl.scanner.state import text_view
+
+    log = text_view.load_twin_log(place, name)
+    print_text(text_view.export_device(log, format.value, include_private=local))
+    return 0
+
+
+@app.command()
+def page(
+    place: Place,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Folder to write to; RUN_OR_DIR/pages by default.",
+            show_default=False,
+        ),
+    ] = None,
+    days: Annotated[
+        int, typer.Option(min=1, metavar="N", help="Days that the charts reach back.")
+    ] = 180,
+) -> int:
+    """Write a web page for each scanner, an overview, and CSV of phantoms, doses and incidents."""
+    if out is None and place.is_file():
+        raise UsageError("E613", "the page of one log has no folder", fix="give --out DIR")
+    names, run = _list_twin_names(place, None), _find_run_folder(place)
+    print_text(f"page: {twin_monitor.write_pages(place, names, run, out, days)}")
+    return 0
+
+
+@app.command()
+def verify(
+    place: Place,
+    name: AnyName = None,
+    head: Annotated[
+        str,
+        typer.Option(
+            metavar="HASH",
+            help="Expected hash of the last entry, to detect a missing end.",
+            show_default=False,
+        ),
+    ] = "",
+) -> int:
+    """Check that no entry of a log was changed, removed or moved."""
+    from p2pftl.scanner.state import text_view
+
+    names = _list_twin_names(place, name)
+    if head and len(names) > 1:
+        raise UsageError("E613", "--head belongs to one twin", fix="give its NAME")
+    for twin in names:
+        print_text(text_view.verify_device_log(place, twin, expected=head.lower()))
+    return 0
+
+
+@app.command()
+def whatif(
+    place: Place,
+    name: Name,
+    dose: Annotated[float, typer.Option(metavar="FACTOR", help="Factor on the tube load.")] = 1.0,
+    kernel: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Another kernel: soft, standard, lung, bone or an added one.",
+            show_default=False,
+        ),
+    ] = None,
+    kernels: KernelsFile = None,
+    slice_mm: Annotated[
+        float | None,
+        typer.Option(
+            "--slice", min=0.01, metavar="MM", help="Another slice thickness.", show_default=False
+        ),
+    ] = None,
+    kvp: Annotated[
+        float | None,
+        typer.Option(min=1, metavar="KV", help="Another tube voltage.", show_default=False),
+    ] = None,
+    pitch: Annotated[
+        float | None, typer.Option(help="Another pitch, at the same mAs.", show_default=False)
+    ] = None,
+    modulation: Annotated[
+        float | None,
+        typer.Option(
+            metavar="STRENGTH",
+            help="Tube current by patient size: 0 is fixed, 1 keeps the noise constant.",
+            show_default=False,
+        ),
+    ] = None,
+    patient: Annotated[
+        float, typer.Option(metavar="MM", help="Water equivalent diameter of the patient.")
+    ] = 200.0,
+) -> int:
+    """Predict noise, sharpness, dose, tube life and, in a run, accuracy with another protocol.
+
+    Nothing is sent to the scanner.
+    """
+    if dose == 1 and {kernel, slice_mm, kvp, pitch, modulation} == {None}:
+        fix = "give --dose, --kernel, --slice, --kvp, --pitch or --modulation"
+        raise UsageError("E613", "no change of the protocol", fix=fix)
+    from p2pftl.scanner.simulator.whatif import (
+        WhatIfQuestion,
+        predict_from_state,
+        read_clinical_protocol,
+    )
+    from p2pftl.scanner.state import text_view
+
+    state = text_view.load_twin_log(place, name).state
+    question = WhatIfQuestion(dose, kernel, kvp, slice_mm, pitch, modulation, patient)
+    added = _load_added_kernels(place, kernels)
+    prediction = predict_from_state(state, question, added)
+    now, then = read_clinical_protocol(state, added), prediction.scanner
+    print_text(f"{state.name}: {_format_protocol(now)}\nwhat if: {_format_protocol(then)}")
+    _print_protocol_change(prediction)
+    _print_model_metrics(place, state.name, now, then)
+    if (own := state.get("config.kernel", now.kernel)) != now.kernel:
+        print_text(f"note: kernel {own} is computed as {now.kernel}; --kernels can give its MTF")
+    if state.get("config.recon") is None:
+        print_text(
+            "note: the headers do not name the reconstruction; filtered backprojection is assumed"
+        )
+    return 0
+
+
+@app.command()
+def simulate(
+    out: Annotated[
+        Path, typer.Option(metavar="DIR", help="Folder to write the logs to.", show_default=False)
+    ],
+    scanners: Annotated[int, typer.Option(min=1, max=99, help="Number of scanners.")] = 3,
+    days: Annotated[int, typer.Option(min=1, max=3650, help="Days to simulate.")] = 180,
+    seed: Annotated[int, typer.Option(min=0, help="The same seed gives the same files.")] = 1,
+    incident: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="TEXT",
+            help='Such as "hu_drift twin=ct-02 at=60 rate=0.5" (day 60, HU per day). Repeatable.',
+            show_default=False,
+        ),
+    ] = None,
+    phantoms: Annotated[
+        int,
+        typer.Option(min=0, max=100, help="Write the phantoms of this many last days as DICOM."),
+    ] = 0,
+) -> int:
+    """Simulate a few scanners over months and write their logs."""
+    from p2pftl.scanner.simulator.fleet import parse_incident, simulate_fleet
+
+    incidents = [parse_incident(text) for text in incident or ()]
+    simulate_fleet(
+        out,
+        scanners=scanners,
+        days=days,
+        seed=seed,
+        incidents=incidents,
+        phantom_days=phantoms,
+        say=print_text,
+    )
+    return 0
+
+
+@app.command()
+def qa(
+    places: Annotated[
+        list[Path],
+        typer.Argument(metavar="FILES_OR_DIR", help="DICOM of a phantom.", show_default=False),
+    ],
+    patients: Annotated[
+        bool,
+        typer.Option(
+            "--patients", help="Measure air, fat and aorta of patients instead; only warns."
+        ),
+    ] = False,
+    limits: LimitsFile = None,
+    kernels: KernelsFile = None,
+    scanner: Annotated[
+        str,
+        typer.Option(metavar="NAME", help="Name of the scanner in --limits.", show_default=False),
+    ] = "",
+) -> int:
+    """Measure water, CatPhan and ACR phantoms, and judge each protocol day by day.
+
+    Exit code 1 if one fails.
+    """
+    from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
+
+    for place in places:
+        _require_path(place, "give files, or the folder that holds them")
+    if (patients and limits) or (scanner and not limits):
+        problem = "--limits are for phantoms" if limits else "--scanner names an entry of --limits"
+        raise UsageError("E613", problem, fix="leave it out")
+    if patients:
+        return _check_patient_images(places)
+    policy = _load_limits(limits)
+    report = check_phantom_files(places, policy, scanner, _load_site_rule(kernels))
+    print_phantom_checks(report, policy)
+    _print_refused_files(report.refused)
+    statuses = {check.status for checks in report.checks.values() for check in checks}
+    return PHANTOM_FAILED if "fail" in statuses else 0
+
+
+def _check_patient_images(places: Sequence[Path]) -> int:
+    """Print the calibration of each scanner as seen in patient slices."""
+    from p2pftl.scanner.monitor.external_phantoms import check_patient_slices
+
+    checks, refused = check_patient_slices(places)
+    width = max(map(len, checks))
+    print_text(f"{'scanner':{width}}  slices  air HU  fat HU  aorta HU  status")
+    for title, check in checks.items():
+        air, fat, aorta = (
+            "-" if value is None else f"{value:.0f}"
+            for value in (check.medians.air, check.medians.fat, check.medians.aorta)
+        )
+        reasons = f": {'; '.join(check.reasons)}" if check.reasons else ""
+        print_text(
+            f"{title:{width}}  {check.image_count:6d}  {air:>6s}  {fat:>6s}  {aorta:>8s} "
+            f" {check.status}{reasons}"
+        )
+    _print_refused_files(refused)
+    return 0
+
+
+def _print_refused_files(refused: Mapping[str, Sequence[int]]) -> None:
+    for code, numbers in sorted(refused.items()):
+        files = ", ".join(map(str, numbers[:10]))
+        if len(numbers) > 10:
+            files += f" and {len(numbers) - 10} more"
+        reason = _UNMEASURED_REASONS.get(code, "see docs/errors.md")
+        print_text(
+            f"not measured: {code}, files {files} (in natural order of their paths): {reason}"
+        )
+
+
+@app.command()
+def watch(
+    folder: Annotated[
+        Path,
+        typer.Argument(
+            metavar="DIR", help="Folder that DICOM files arrive in.", show_default=False
+        ),
+    ],
+    out: Out = Path("twins"),
+    once: Annotated[
+        bool, typer.Option("--once", help="Read the files that are there, then stop.")
+    ] = False,
+    every: PollInterval = 1.0,
+    series_timeout: SeriesTimeout = 5.0,
+    report_timeout: ReportTimeout = 600.0,
+    patient: PatientRule = "",
+    protocol: ProtocolRule = "",
+    shown: ShownProtocols = None,
+    limits: LimitsFile = None,
+    kernels: KernelsFile = None,
+    on_alarm: twin_monitor.AlarmCommand = "",
+    alarm_file: twin_monitor.AlarmFile = None,
+    alarm_webhook: twin_monitor.AlarmWebhook = "",
+    alarm_timeout: twin_monitor.AlarmTimeout = 30.0,
+) -> int:
+    """Watch a folder and update one twin per scanner with its DICOM files, until Ctrl-C.
+
+    Alarms are printed and can be handed on. Exit code 1 if a scanner is in quarantine.
+    """
+    from p2pftl.scanner.monitor.watch import watch_folder
+
+    _refuse_file(out)
+    _require_path(folder, "give the folder that DICOM files arrive in")
+    policy, site = _load_limits(limits), _load_site_rule(kernels, patient, protocol, shown)
+    with twin_monitor.Monitor(
+        out, on_alarm, alarm_file, alarm_webhook, alarm_timeout, once
+    ) as monitor:
+        watch_folder(
+            folder,
+            out,
+            every=every,
+            series_timeout=series_timeout,
+            report_timeout=report_timeout,
+            once=once,
+            site=site,
+            policy=policy,
+            say=print_text,
+            on_update=monitor.update,
+        )
+    print_unused_limits(policy, out)
+    return PHANTOM_FAILED if monitor.has_quarantine else 0
+
+
+@app.command()
+def receive(
+    port: Annotated[
+        int, typer.Option(min=0, max=65535, help="Port to listen on; 0 for a free one.")
+    ] = 11112,
+    host: Annotated[
+        str,
+        typer.Option(
+            metavar="ADDRESS",
+            help="Address to listen on; one that other machines can reach needs --from.",
+        ),
+    ] = "127.0.0.1",
+    title: Annotated[str, typer.Option(metavar="AE", help="Application entity title.")] = "P2PFTL",
+    callers: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--from",
+            metavar="AE",
+            help="Accept only this sender (AE title). Repeatable.",
+            show_default=False,
+        ),
+    ] = None,
+    folder: Annotated[
+        Path, typer.Option(metavar="DIR", help="Folder for the received files.")
+    ] = Path("received"),
+    out: Out = Path("twins"),
+    every: PollInterval = 1.0,
+    series_timeout: SeriesTimeout = 5.0,
+    report_timeout: ReportTimeout = 600.0,
+    patient: PatientRule = "",
+    protocol: ProtocolRule = "",
+    shown: ShownProtocols = None,
+    limits: LimitsFile = None,
+    kernels: KernelsFile = None,
+    on_alarm: twin_monitor.AlarmCommand = "",
+    alarm_file: twin_monitor.AlarmFile = None,
+    alarm_webhook: twin_monitor.AlarmWebhook = "",
+    alarm_timeout: twin_monitor.AlarmTimeout = 30.0,
+) -> int:
+    """Receive DICOM (C-STORE) and update one twin per scanner, until Ctrl-C.
+
+    Alarms and exit code as with watch. Needs the extra dicomnet.
+    """
+    from p2pftl.scanner.monitor.receive import receive_dicom
+
+    for ae_title in (title, *(callers or ())):
+        printable = ae_title.isascii() and ae_title.isprintable() and "\\" not in ae_title
+        if not ae_title.strip() or len(ae_title) > 16 or not printable:
+            raise UsageError(
+                "E613",
+                f"{ae_title!r} is not an application entity title",
+                fix="allowed: 1 to 16 ASCII characters without backslash",
+            )
+    policy, site = _load_limits(limits), _load_site_rule(kernels, patient, protocol, shown)
+    with twin_monitor.Monitor(out, on_alarm, alarm_file, alarm_webhook, alarm_timeout) as monitor:
+        receive_dicom(
+            folder,
+            out,
+            port=port,
+            host=host,
+            title=title,
+            callers=callers or (),
+            every=every,
+            series_timeout=series_timeout,
+            report_timeout=report_timeout,
+            site=site,
+            policy=policy,
+            say=print_text,
+            on_update=monitor.update,
+        )
+    print_unused_limits(policy, out)
+    return PHANTOM_FAILED if monitor.has_quarantine else 0
+
+
+@app.command()
+def service(
+    place: Annotated[
+        Path, typer.Argument(metavar="DIR", help="Folder of the watched twins.", show_default=False)
+    ],
+    name: Name,
+    kind: Annotated[
+        str,
+        typer.Argument(
+            metavar="KIND",
+            help="Kind of service: air_cal, water_cal, tube_replace, detector, software,"
+            " inspection or baseline.",
+            show_default=False,
+        ),
+    ],
+    by: Annotated[
+        str, typer.Option(metavar="ROLE", help="Role of who did it.", show_default=False)
+    ],
+    part: Annotated[
+        str, typer.Option(metavar="TEXT", help="Part that was serviced.", show_default=False)
+    ] = "",
+    note: Annotated[
+        str, typer.Option(metavar="TEXT", help="Free text for the log.", show_default=False)
+    ] = "",
+    hours: Annotated[
+        float, typer.Option(min=0, metavar="H", help="Hours the scanner was out of use.")
+    ] = 0.0,
+) -> int:
+    """Record a service of a watched scanner; one that was stopped must pass new phantoms."""
+    from p2pftl.scanner.monitor.service import record_service
+
+    state = record_service(
+        place, name, kind, time.time(), by=by, part=part, note=note, downtime_h=hours
+    )
+    result = f"recorded, now {state.lifecycle}" if state else "handed to the running watch"
+    print_text(f"{name}: {kind.replace('_', ' ')} {result}")
+    return 0
+
+
+def _load_limits(file: Path | None) -> QaPolicy | None:
+    if file is None:
+        return None
+    from p2pftl.scenario.limits_file import load_limits
+
+    return load_limits(file)
+
+
+def _load_site_rule(
+    file: Path | None, patient: str = "", protocol: str = "", shown: Sequence[str] | None = None
+) -> SitePhantomRule:
+    """Return the patterns of a site, with the kernels that `file` adds."""
+    from p2pftl.scanner.readers.headers import SitePhantomRule
+
+    kernels = {}
+    if file is not None:
+        from p2pftl.scenario.load import load_kernels
+
+        kernels = load_kernels(file)
+    groups = {name: kernel.group for name, kernel in kernels.items()}
+    return SitePhantomRule(patient, protocol, tuple(shown or ()), groups)
+
+
+def _list_twin_names(place: Path, name: str | None) -> list[str]:
+    """Return the names of all twins that have a log, or only `name` if it is given."""
+    from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
+
+    if name is not None:
+        return [name]
+    if place.is_file():
+        return [place.name.removesuffix(DEVICE_LOG_SUFFIX)]
+    names = {
+        file.name.removesuffix(DEVICE_LOG_SUFFIX)
+        for folder in (place, place / "twins")
+        for file in folder.glob(f"*{DEVICE_LOG_SUFFIX}")
+    }
+    return sorted(names) or [""]  # opening the log "" raises the right error
+
+
+def _get_device_day(place: Path) -> float:
+    """Return the length of a device day in s, from the scenario if `place` belongs to a run."""
+    from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+    run = _find_run_folder(place)
+    if run is None:
+        return SECONDS_PER_DAY
+    from p2pftl.scenario.load import load_scenario
+
+    device = load_scenario(run / "scenario.yaml").device
+    return SECONDS_PER_DAY if device is None else device.day_s
+
+
+def _find_run_folder(place: Path) -> Path | None:
+    """Return the run folder that is or contains `place`, None if there is none."""
+    for folder in (place, *place.absolute().parents[:2]):
+        is_run = folder == place or (folder / "twins").is_dir()
+        if is_run and (folder / "scenario.yaml").is_file():
+            return folder
+    return None
+
+
+def _require_path(place: Path, fix: str) -> None:
+    if not place.exists():
+        raise DataError("E301", "no such file or folder", where=place.name, fix=fix)
+
+
+def _refuse_file(out: Path) -> None:
+    if out.is_file():
+        raise UsageError(
+            "E510", "is a file, not a folder", where=out.name, fix="choose another --out"
+        )
+
+
+def _load_added_kernels(place: Path, file: Path | None) -> dict[str, Kernel]:
+    """Return the kernels of the scenario, if `place` belongs to a run, and those of `file`."""
+    from p2pftl.scenario.load import load_kernels, load_scenario
+
+    run = _find_run_folder(place)
+    of_run = load_scenario(run / "scenario.yaml").kernels if run else {}
+    return of_run | (load_kernels(file) if file else {})
+
+
+def _format_protocol(scanner: Scanner) -> str:
+    return (
+        f"{scanner.kvp:g} kV, {scanner.mas * scanner.dose:g} mAs,"
+        f" {scanner.slice_mm:g} mm, {scanner.kernel}"
+        + (f", pitch {scanner.pitch:.3g}" if scanner.pitch != 1 else "")
+        + (f", modulation {scanner.modulation:g}" if scanner.modulation else "")
+    )
+
+
+def _print_protocol_change(prediction: WhatIfPrediction) -> None:
+    from p2pftl.scanner.simulator.whatif import tabulate_prediction
+
+    labels = {
+        "noise": "noise, HU",
+        "cnr": "CNR of 20 HU",
+        "mtf50": "MTF50, 1/mm",
+        "nps_f": "mean noise frequency, 1/mm",
+        "iodine": "iodine, HU per mg/ml",
+        "iodine_cnr": "CNR of 1 mg/ml iodine",
+        "bone": "cortical bone, HU",
+    }
+    print_text(f"\n{'':<30}{'now':>10}{'then':>10}{'change':>10}")
+    for name, now, then in tabulate_prediction(prediction):
+        style = ".0f" if name == "bone" else ".3g"
+        print_text(
+            f"{labels.get(name, name):<30}{now:>10{style}}{then:>10{style}}"
+            f"{100 * (then / now - 1):>+9.0f} %"
+        )
+    life, gained_days = prediction.life, prediction.gained_days
+    if life is None or gained_days is None:
+        print_text("tube life: not known, the log has no load per day")
+    else:
+        print_text(
+            f"tube life left then: {life.p50 / 365:.1f} years (p10 {life.p10 / 365:.1f},"
+            f" p90 {life.p90 / 365:.1f}), {gained_days:+.0f} days at the median"
+        )
+    for note in prediction.notes:
+        print_text(f"note: {note}")
+
+
+def _print_model_metrics(place: Path, name: str, now: Scanner, then: Scanner) -> None:
+    """Print the quality of the twin's final model on slices of both protocols, or why it cannot."""
+    run = _find_run_folder(place)
+    if run is None:
+        print_text("model metrics: none, this is not the folder of a run")
+        return
+    from p2pftl.runner.what_if import score_rescanned_slices
+
+    try:
+        scores = score_rescanned_slices(run, name, now, then)
+    except ScenarioError as error:
+        print_text(f"model metrics: none, {error.problem} ({error.fix})")
+        return
+    print_text(
+        f"final model, {format_count(scores.images, 'synthetic validation slice')} scanned anew:"
+    )
+    for metric in scores.metrics:
+        before, after = scores.now[metric.key], scores.then[metric.key]
+        cells = ["undefined" if value is None else f"{value:.3f}" for value in (before, after)]
+        change = "" if before is None or after is None else f"{after - before:+.3f}"
+        print_text(f"{metric.title:<30}{cells[0]:>10}{cells[1]:>10}{change:>10}")

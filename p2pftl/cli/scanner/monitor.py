@@ -1,0 +1,132 @@
+"""What `p2pftl twin watch` and `receive` tell the staff: alarms, and the pages of the scanners."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from p2pftl.terminal_text import print_text
+
+if TYPE_CHECKING:
+    from p2pftl.report.scanner.record import ScannerRecord
+    from p2pftl.scanner.state.log import DeviceLog
+
+AlarmCommand = Annotated[
+    str,
+    typer.Option(
+        metavar="CMD",
+        help="Shell command to run for each alarm; it gets JSON on its input, and"
+        " $P2PFTL_ALARM_TEXT.",
+        show_default=False,
+    ),
+]
+AlarmFile = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE", help="Append each alarm to this file as a line of JSON.", show_default=False
+    ),
+]
+AlarmWebhook = Annotated[
+    str,
+    typer.Option(
+        metavar="URL",
+        envvar="P2PFTL_WEBHOOK",
+        help="Post each alarm to this address as JSON.",
+        show_default=False,
+    ),
+]
+AlarmTimeout = Annotated[
+    float,
+    typer.Option(min=0.05, max=3600, metavar="S", help="Seconds to wait for command or webhook."),
+]
+
+
+class Monitor:
+    """Raises the alarms of the twins in `out`, and keeps their pages up to date.
+
+    `once` says that there is one update only. For the other arguments see `create_alarm_channels`.
+
+    Raises:
+        UsageError: E613 if the file or the webhook cannot be used
+    """
+
+    def __init__(
+        self,
+        out: Path,
+        command: str,
+        file: Path | None,
+        webhook: str,
+        timeout: float,
+        once: bool = False,
+    ) -> None:
+        from p2pftl.report.scanner.pages import PAGES_FOLDER, PageUpdater
+        from p2pftl.scanner.monitor.alarm_channels import create_alarm_channels
+        from p2pftl.scanner.monitor.alarm_dispatch import AlarmDispatcher
+
+        channels = create_alarm_channels(command, file, webhook, timeout)
+        self._dispatcher = AlarmDispatcher(out, channels, print_text)
+        self._pages = PageUpdater(out / PAGES_FOLDER, print_text, once=once)
+
+    def __enter__(self) -> Monitor:
+        self._dispatcher.__enter__()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._pages.flush()
+        self._dispatcher.__exit__()
+
+    @property
+    def has_quarantine(self) -> bool:
+        """Whether a scanner was in quarantine at the last update."""
+        return any(alarm.in_quarantine for alarm in self._dispatcher.alarms)
+
+    def update(self, logs: Mapping[str, DeviceLog]) -> None:
+        """Take the logs of all twins after a poll."""
+        has_news = self._dispatcher.update(logs)
+        self._pages.update(logs, urgent=has_news)
+
+
+def write_pages(
+    place: Path, names: Sequence[str], run: Path | None, out: Path | None, days: int
+) -> Path:
+    """Write the pages of `p2pftl twin page`, and return the path of the overview.
+
+    Args:
+        place: folder of a run or of twins, or one device log
+        names: the twins
+        run: folder of the run that they belong to, whose plan has their limits; None if none
+        out: folder to write to, None for `pages` in `place`
+        days: days that the charts reach back
+    """
+    from p2pftl.report.scanner.pages import PAGES_FOLDER, write_scanner_pages
+
+    now = time.time()
+    scanners = load_scanner_records(place, names, run, now)
+    return write_scanner_pages(out or place / PAGES_FOLDER, scanners, now, days)
+
+
+def load_scanner_records(
+    place: Path, names: Sequence[str], run: Path | None, now: float
+) -> list[ScannerRecord]:
+    """Read what the pages show at the time `now`, POSIX seconds; the rest as of `write_pages`."""
+    from p2pftl.events import RunPlanned
+    from p2pftl.report.charts.lifecycle_bands import read_qa_policy
+    from p2pftl.report.scanner.record import build_scanner_record, note_overdue_phantom
+    from p2pftl.results import record
+    from p2pftl.scanner.state.text_view import load_twin_log
+    from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+    events = record.read_events(run / record.EVENTS_FILE) if run else ()
+    facts = next((event.facts for _, event in events if isinstance(event, RunPlanned)), {})
+    scanners = []
+    for name in names:
+        device = facts.get("twins", {}).get(name, {}).get("device") or {}
+        day_s, policy = device.get("day_s", SECONDS_PER_DAY), read_qa_policy(facts, name)
+        log = load_twin_log(place, name)
+        note_overdue_phantom(log, now)
+        scanners.append(build_scanner_record(name, log, now, day_s, policy))
+    return scanners

@@ -1,0 +1,82 @@
+"""Print the tables of `p2pftl twin qa`, and the entries of a file of limits that went unused."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pftl.results.formatting import format_count
+from p2pftl.terminal_text import print_text
+
+if TYPE_CHECKING:
+    from p2pftl.scanner.monitor.external_phantoms import PhantomCheck, PhantomCheckReport
+    from p2pftl.scanner.qa.limits import LimitRule
+    from p2pftl.scanner.qa.verdicts import QaPolicy
+
+# value -> heading, digits
+_WATER_COLUMNS = {
+    "mean": ("water HU", 1),
+    "sd": ("noise HU", 2),
+    "unif": ("edge HU", 1),
+    "air": ("air HU", 0),
+    "ring": ("ring HU", 2),
+    "mtf50": ("MTF50/mm", 3),
+    "nps_f": ("NPS/mm", 3),
+}
+
+
+def print_phantom_checks(report: PhantomCheckReport, policy: QaPolicy | None) -> None:
+    """Print a table for each scanner and protocol, and what was not judged."""
+    for number, (title, checks) in enumerate(report.checks.items()):
+        print_text(("\n" if number else "") + title)
+        _print_table(checks)
+    for reason, count in sorted(report.left_out.items()):
+        print_text(f"not judged: {format_count(count, 'image')}, {reason}")
+    _print_unused_rules(policy, report.rules)
+
+
+def print_unused_limits(policy: QaPolicy | None, out: Path) -> None:
+    """Print the entries of a file of limits that fit no phantom of the twins in `out`."""
+    if policy is None:
+        return
+    from p2pftl.scanner.qa.limits import QaProtocol, find_rules
+    from p2pftl.scanner.state.log import load_device_log
+    from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
+
+    used = []
+    for log in map(load_device_log, out.glob(f"*{DEVICE_LOG_SUFFIX}")):
+        state, facts = log.state, [entry.fact.data for entry in log.entries]
+        names = (state.name, state.get("attributes.model"), state.get("attributes.vendor"))
+        for protocol in {QaProtocol(**data["settings"]) for data in facts if "settings" in data}:
+            used += find_rules(policy, names, protocol)
+    _print_unused_rules(policy, used)
+
+
+def _print_unused_rules(policy: QaPolicy | None, used: Sequence[LimitRule]) -> None:
+    from p2pftl.scanner.qa.limits import SitePolicy
+
+    for rule in policy.rules if isinstance(policy, SitePolicy) else ():
+        kvp, slice_mm = rule.kvp and f"{rule.kvp:g} kV", rule.slice_mm and f"{rule.slice_mm:g} mm"
+        subject = ", ".join(part for part in (rule.scanner, kvp, rule.kernel, slice_mm) if part)
+        if subject and rule not in used and (rule.limits or rule.charts or rule.inserts):
+            print_text(f"note: the limits for {subject} were not used: no such phantom")
+
+
+def _print_table(checks: Sequence[PhantomCheck]) -> None:
+    ranges = checks[0].ranges
+    columns = _WATER_COLUMNS
+    if ranges is not None:
+        columns = {name: (f"{name} HU".rjust(11), 1) for check in checks for name in check.values}
+    print_text("  ".join(["   day  images", *(title for title, _ in columns.values()), "status"]))
+    for check in checks:
+        cells = ["     ?" if check.day is None else f"{check.day:6.1f}", f"{check.image_count:6}"]
+        for name, (title, digits) in columns.items():
+            value = check.values.get(name, math.nan)
+            cells.append(("-" if math.isnan(value) else f"{value:.{digits}f}").rjust(len(title)))
+        print_text("  ".join(filter(None, (*cells, check.status, "; ".join(check.reasons)))))
+    if ranges is not None:
+        allowed = {name: f"{low:g}..{high:g}" for name, (low, high) in ranges.items()}
+        cells = [allowed.get(name, "any").rjust(len(title)) for name, (title, _) in columns.items()]
+        print_text("  ".join(["allowed".rjust(14), *cells]))

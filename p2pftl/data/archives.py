@@ -1,0 +1,172 @@
+"""Zip files as folders: a member has the path `studies/a.zip/series 1/1.dcm`.
+
+Nothing is unpacked to the disk, where it would be a second copy of patients' images.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import zipfile
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from p2pftl.data.files import (
+    HIDDEN_PREFIXES,
+    check_regular_file,
+    is_text_file,
+    list_files,
+    natural_sort_key,
+    translate_os_error,
+)
+from p2pftl.data.findings import Reason
+from p2pftl.errors import DataError
+
+_FIX = "unpack it, or copy it again"
+_ENCRYPTED = 0x1  # general purpose flag, APPNOTE 4.4.4
+
+_OTHER_ARCHIVE = re.compile(r"(?i).*(?<!\.nii)\.(zip|tar|t?gz|bz2|xz|7z|rar|iso)")
+_PACKED = Reason("E330", "left out: archives that are no zip files, or lie in one; unpack them")
+
+
+class _Directory(NamedTuple):
+    """An open zip file.
+
+    Attributes:
+        zipped: the file
+        members: path -> entry of each file in it
+        below: path of a file or folder -> the files that it is or holds
+    """
+
+    zipped: zipfile.ZipFile
+    members: dict[Path, zipfile.ZipInfo]
+    below: dict[Path, list[Path]]
+
+
+def find_archive(path: Path) -> Path | None:
+    """Return the zip file that `path` is or lies in, None if there is none."""
+    if ".zip" not in str(path).lower():
+        return None
+    places = (path, *path.parents)
+    return next((p for p in places if p.suffix.lower() == ".zip" and os.path.isfile(p)), None)
+
+
+def unfold_archives(paths: Iterable[Path]) -> list[Path]:
+    """Replace each zip file, or folder in one, by the files in it.
+
+    What cannot be unfolded stays, so that `open_file` can say why.
+    """
+    files: list[Path] = []
+    for path in paths:
+        members = [path]
+        if archive := find_archive(path):
+            with suppress(DataError):
+                members = _open_archive(archive, "").below.get(path, members)
+        files += sorted(members, key=lambda member: natural_sort_key(str(member)))
+    return files
+
+
+def list_unfolded_files(root: str | Path, where: str = "") -> list[Path]:
+    """Return the files below a folder, a zip file, or a folder in one; see `list_files`."""
+    folder = Path(os.path.normpath(Path(root).expanduser()))
+    return unfold_archives([folder] if find_archive(folder) else list_files(root, where))
+
+
+def is_folder(path: Path) -> bool:
+    """Return whether a path is a folder, a zip file, or a folder in one."""
+    if (archive := find_archive(path)) is None:
+        return os.path.isdir(path)
+    with suppress(DataError):
+        return _open_archive(archive, "").below.get(path, [path]) != [path]
+    return False
+
+
+def list_folders(folder: Path) -> list[Path]:
+    """Return the folders and zip files directly in a folder, which may lie in a zip file."""
+    archive = find_archive(folder)
+    paths = _open_archive(archive, "").below if archive else folder.iterdir()
+    return [path for path in paths if path.parent == folder and is_folder(path)]
+
+
+def explain_other_file(path: Path, reason: Reason) -> list[Reason]:
+    """Return why a file of a format that is not read is left out: nothing for a table or text."""
+    if _OTHER_ARCHIVE.fullmatch(path.name):  # it can hold whole studies
+        return [_PACKED]
+    return [] if is_text_file(path) else [reason]
+
+
+def open_file(path: Path, where: str, cap: int) -> BinaryIO:
+    """Open a regular file, or a member of a zip file, for reading.
+
+    Args:
+        path: the file
+        where: description of the file, for error messages
+        cap: most bytes that it may have
+
+    Raises:
+        DataError: E301, E307, E308; E315 if it is too large; E330 for a bad zip file
+    """
+    too_large = DataError("E315", f"is larger than {cap >> 20} MB", where=where)
+    if archive := find_archive(path):
+        zipped, members, _ = _open_archive(archive, where)
+        if path not in members:
+            raise DataError("E301", "no such file in the zip file", where=where, fix=_FIX)
+        if members[path].file_size > cap:
+            raise too_large
+        return io.BytesIO(_read_member(zipped, members[path], where))
+    if check_regular_file(path, where) > cap:
+        raise too_large
+    try:
+        return path.open("rb")
+    except OSError as failure:
+        problem = translate_os_error(failure, where)
+    raise problem  # outside `except`, so that no file name is chained to it
+
+
+def stamp_file(path: Path) -> tuple[int, ...]:
+    """Return numbers that change when a file, or the zip file around it, changes."""
+    with suppress(OSError):
+        status = (find_archive(path) or path).stat()
+        return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    return ()
+
+
+def _read_member(zipped: zipfile.ZipFile, member: zipfile.ZipInfo, where: str) -> bytes:
+    if member.flag_bits & _ENCRYPTED:
+        raise DataError("E330", "the zip file has a password", where=where, fix="unpack it")
+    with suppress(Exception), zipped.open(member) as file:  # each method has errors of its own
+        return file.read(member.file_size)
+    problem = "the zip file is damaged, or packed in an unknown way"
+    raise DataError("E330", problem, where=where, fix=_FIX)
+
+
+def _open_archive(archive: Path, where: str) -> _Directory:
+    with suppress(Exception):
+        return _read_directory(archive, stamp_file(archive), os.getpid())
+    raise DataError("E330", "the zip file is damaged or cannot be read", where=where, fix=_FIX)
+
+
+@lru_cache(maxsize=4)
+def _read_directory(archive: Path, stamp: tuple[int, ...], process: int) -> _Directory:
+    """Keep a zip file open: its directory is long. A forked process needs a position of its own."""
+    zipped = zipfile.ZipFile(archive)
+    members: dict[Path, zipfile.ZipInfo] = {}
+    below: dict[Path, list[Path]] = {archive: []}
+    for number, member in enumerate(zipped.infolist()):
+        parts = [p for p in member.filename.replace("\\", "/").split("/") if p.strip(".")]
+        if not parts or any(part.startswith(HIDDEN_PREFIXES) for part in parts):
+            continue
+        path = archive.joinpath(*parts)
+        if member.is_dir():
+            below.setdefault(path, [])
+        else:
+            while path in members:  # exports without folders give many files one name
+                path = path.with_name(f"{number} {path.name}")
+            members[path] = member
+            for place in (path, *path.parents[: len(parts)]):
+                below.setdefault(place, []).append(path)
+    return _Directory(zipped, members, below)

@@ -1,0 +1,101 @@
+"""Images with bounding boxes around findings, for detection."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.data.cohort import Cohort
+
+Boxes = npt.NDArray[np.float32]
+Kinds = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
+
+
+@dataclass(frozen=True)
+class BoxCohort(Cohort):
+    """A cohort with bounding boxes.
+
+    Attributes:
+        labels: [N] int64, lowest class of the boxes in the image, 0 without boxes
+        boxes: N arrays [k, 4] float32: left, top, right, bottom in pixels, counted from the edge of
+            the image
+        kinds: N arrays [k] int64: class of each box, from 1 (0 is the background)
+    """
+
+    boxes: tuple[Boxes, ...] = ()
+    kinds: tuple[Kinds, ...] = ()
+
+    def __post_init__(self) -> None:
+        assert len(self.boxes) == len(self.kinds) == len(self.labels), "one list of boxes per image"
+
+
+def find_bounding_slices(mask: Mask, min_size: float) -> tuple[tuple[slice, ...], ...]:
+    """Return the bounding slices of each connected component of `mask`.
+
+    Args:
+        mask: array with any number of axes; diagonal neighbours are connected
+        min_size: smallest component to return, in elements
+    """
+    from scipy import ndimage  # imported here, as list_samples() does not need it
+
+    components, _ = ndimage.label(mask, np.ones((3,) * mask.ndim, np.int64))
+    sizes = np.bincount(components.ravel())
+    return tuple(
+        bounds
+        for number, bounds in enumerate(ndimage.find_objects(components), 1)
+        if sizes[number] >= min_size
+    )
+
+
+def project_boxes(
+    bounds: Sequence[tuple[slice, ...]], scale: tuple[float, float] = (1.0, 1.0)
+) -> Boxes:
+    """Convert bounding slices to boxes [k, 4].
+
+    Args:
+        bounds: slices of each component: rows first, columns last; axes between them are ignored
+        scale: factors on x and y
+    """
+    x_scale, y_scale = scale
+    boxes = []
+    for rows, *_, columns in bounds:
+        boxes.append(
+            (
+                columns.start * x_scale,
+                rows.start * y_scale,
+                columns.stop * x_scale,
+                rows.stop * y_scale,
+            )
+        )
+    return np.array(boxes, np.float32).reshape(-1, 4)
+
+
+def label_images(kinds: Sequence[Kinds]) -> npt.NDArray[np.int64]:
+    """Return the label of each image: the lowest class of its boxes, 0 without boxes."""
+    return np.array([int(k.min()) if len(k) else 0 for k in kinds], np.int64)
+
+
+def draw_box_frames(
+    image: npt.NDArray[np.float32], layers: Sequence[tuple[Boxes, tuple[int, int, int]]]
+) -> npt.NDArray[np.uint8]:
+    """Draw boxes as frames of one pixel on a grey image.
+
+    Args:
+        image: [n, n] in [0, 1]
+        layers: boxes and their colour, drawn one over the other
+
+    Returns:
+        RGB image [n, n, 3]
+    """
+    rgb = np.repeat(np.rint(image * 255).astype(np.uint8)[:, :, None], 3, 2)
+    last_pixel = np.array((rgb.shape[1], rgb.shape[0]) * 2) - 1
+    for boxes, colour in layers:
+        frames = np.clip(np.rint(boxes).astype(int) - (0, 0, 1, 1), 0, last_pixel)
+        for left, top, right, bottom in frames.tolist():
+            rgb[[top, bottom], left : right + 1] = colour
+            rgb[top : bottom + 1, [left, right]] = colour
+    return rgb

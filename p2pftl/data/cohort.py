@@ -1,0 +1,302 @@
+"""Samples, shards and pixel arrays, and the interfaces of data sources and patient splits."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, ClassVar, Literal, Protocol
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Gt
+
+from p2pftl.data.contrast import REFERENCE_KV
+from p2pftl.data.scanner import Scanner
+from p2pftl.errors import DataError
+from p2pftl.terminal_text import CONTROL_CHARACTERS
+
+ProgressCallback = Callable[[int, int], None]
+"""Called with the number of finished items and their total."""
+
+Window = tuple[float, Annotated[float, Gt(0)]]
+"""Centre and width in HU of the values that a network can tell apart."""
+
+ImageLocation = tuple[str, int, str]
+"""File, frame or row in the file, and part of the archive ("" for other files)."""
+
+
+@dataclass(frozen=True)
+class Sample:
+    """Location and label of one image. Never leaves the machine of its twin.
+
+    Attributes:
+        file: path of the image file or archive
+        index: frame or row in the file
+        label: class number
+        patient: local key of the patient; a split never divides a patient
+        scanner: acquisition group ("SIEMENS B70f"), or "" if unknown
+        split: "train", "val" or "test" if the data source fixes it, else ""
+        targets: values of the columns that `Catalogue.classes` names instead of classes, None for
+            an unknown one; empty if the image has a class
+    """
+
+    file: str
+    index: int
+    label: int
+    patient: str
+    scanner: str = ""
+    split: str = ""
+    targets: tuple[float | None, ...] = ()
+
+    @property
+    def location(self) -> ImageLocation:
+        """Location of the image, whatever its label.
+
+        It includes the part of an archive, because each part counts its rows from 0.
+        """
+        return self.file, self.index, self.split if self.file.endswith(".npz") else ""
+
+
+@dataclass(frozen=True)
+class Catalogue:
+    """All samples of a data source, without pixels, before they are divided among the twins.
+
+    Attributes:
+        samples: the samples
+        classes: class names in label order, or names of the samples' targets
+        synthetic: True if no real patient was involved
+        unit: unit of the pixel values
+        notes: warnings about the data ("E327 ..."), without names of patients or files
+        classes_by_twin: twin -> its class names, if the twins have different label sets
+        amounts: those of `classes` whose targets are other numbers than 0 and 1
+        checksum: of pixels, labels and patients, wherever the files lie; "" if not known
+
+    Raises:
+        DataError: E333 if the name of a class or scanner holds control characters
+    """
+
+    samples: tuple[Sample, ...]
+    classes: tuple[str, ...]
+    synthetic: bool
+    unit: Literal["HU", "grey"]
+    notes: tuple[str, ...] = ()
+    classes_by_twin: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    amounts: tuple[str, ...] = ()
+    checksum: str = ""
+
+    def __post_init__(self) -> None:
+        for name in {*self.classes, *(sample.scanner for sample in self.samples)}:
+            if CONTROL_CHARACTERS.search(name):  # a name that is not UTF-8 has some, too
+                raise DataError(
+                    "E333",
+                    f"{name}: the name of a class or scanner holds control characters",
+                    where="data",
+                    fix="rename its folder",
+                )
+
+
+@dataclass(frozen=True)
+class Shard:
+    """The samples of one twin. No patient is in two parts, or in the shards of two twins.
+
+    Attributes:
+        train: training samples
+        validation: validation samples
+        test: test samples; the same for all twins, except with the data source `domains`
+        own_test: those of `test` that are from the twin's own site
+    """
+
+    train: tuple[Sample, ...]
+    validation: tuple[Sample, ...]
+    test: tuple[Sample, ...]
+    own_test: tuple[Sample, ...] = ()
+
+    def find_own_test_rows(self) -> tuple[int, ...]:
+        """Return the position in `test` of each sample of `own_test`; empty unless all have one."""
+        rows = {sample: row for row, sample in enumerate(self.test)}
+        return (
+            tuple(map(rows.__getitem__, self.own_test)) if rows.keys() >= {*self.own_test} else ()
+        )
+
+
+@dataclass(frozen=True)
+class Cohort:
+    """Pixels and labels of some samples.
+
+    Attributes:
+        pixels: [N, H, W], or [N, D, H, W] for volumes; int16 HU or uint8 grey
+        labels: [N] int64
+        unit: unit of `pixels`
+        window: (centre, width) in HU
+        pixel_mm: side of a pixel in mm, 0 if unknown
+        targets: [N, T] float64, values of each image, NaN for an unknown one; T is 0 if the images
+            have classes
+        target_names: names of the targets
+    """
+
+    pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
+    labels: npt.NDArray[np.int64]
+    unit: Literal["HU", "grey"]
+    window: tuple[float, float] = (-550.0, 1500.0)
+    pixel_mm: float = 0.0
+    targets: npt.NDArray[np.float64] = field(default_factory=lambda: np.empty((0, 0)))
+    target_names: tuple[str, ...] = ()
+
+    def __len__(self) -> int:
+        return len(self.labels)
+
+    @property
+    def inference_batch(self) -> int:
+        """Number of images that a network gets at once where it is not trained."""
+        return 1 if self.pixels.ndim == 4 else 64
+
+    def split_for_inference(self) -> list[slice]:
+        """Return all rows in order, `inference_batch` at a time."""
+        size = self.inference_batch
+        return [slice(start, start + size) for start in range(0, len(self), size)]
+
+    def images(
+        self, rows: Sequence[int] | npt.NDArray[np.int64] | slice = slice(None)
+    ) -> npt.NDArray[np.float32]:
+        """Return the images in `rows` as [B, 1, H, W] or [B, 1, D, H, W], float32 in [0, 1].
+
+        HU are scaled by the window, grey values by 1 / 255.
+        """
+        chosen = self.pixels[rows].astype(np.float32)
+        if self.unit == "HU":
+            centre, width = self.window
+            chosen += -(centre - width / 2)
+            chosen /= width
+        else:
+            chosen /= 255.0
+        return np.clip(chosen, 0.0, 1.0, out=chosen)[:, None]
+
+
+def stack_targets(samples: Sequence[Sample]) -> npt.NDArray[np.float64]:
+    """Return the targets of samples as [N, T] float64, NaN for an unknown one."""
+    width = len(samples[0].targets) if samples else 0
+    rows = [sample.targets for sample in samples]
+    return np.array(rows, np.float64).reshape(len(samples), width)
+
+
+def measure_target_scale(samples: Iterable[Sample]) -> tuple[float, float]:
+    """Return mean and standard deviation of the first target of all samples; 0 and 1 for none."""
+    values = [sample.targets[0] for sample in samples if sample.targets]
+    known = [value for value in values if value is not None]
+    return (float(np.mean(known)), float(np.std(known)) or 1.0) if known else (0.0, 1.0)
+
+
+@dataclass(frozen=True)
+class TrueAnatomy:
+    """Slices of a patient without noise or blur.
+
+    Attributes:
+        hu: [k, n, n] float32
+        pixel_mm: side of a pixel in mm
+    """
+
+    hu: npt.NDArray[np.float32]
+    pixel_mm: float
+
+
+class DataSource(Protocol):
+    """Interface of data sources (entry point `p2pftl.data`).
+
+    A data source is a frozen dataclass; its fields are its keys in the scenario.
+
+    Attributes:
+        size: side of the square images that read() returns, in pixels
+        has_boxes: True if read() returns BoxCohorts, which only detectors can use
+        has_masks: True if read() returns VolumeCohorts, which only segmentation can use
+        targets: names of the values that each image has instead of a class
+    """
+
+    has_boxes: ClassVar[bool] = False
+    has_masks: ClassVar[bool] = False
+    targets: tuple[str, ...] = ()
+
+    @property
+    def size(self) -> int: ...
+
+    @property
+    def volume_slices(self) -> int:
+        """Slices of each sample if read() returns a Cohort of volumes, else 0."""
+        return 0
+
+    @abstractmethod
+    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+        """List the samples, and keep no pixels. Runs in the driver.
+
+        Raises:
+            DataError: E3xx
+        """
+        ...
+
+    def prepare(
+        self,
+        shards: Mapping[str, Shard],
+        scanners: Mapping[str, Scanner],
+        seed: int,
+        progress: ProgressCallback,
+    ) -> dict[str, Shard]:
+        """Create the files that the shards need, and return the shards to use.
+
+        Args:
+            shards: twin -> its samples
+            scanners: twin -> its scanner
+            seed: seed of the run
+            progress: called with the number of finished items and their total
+        """
+        return dict(shards)
+
+    @abstractmethod
+    def read(self, samples: Sequence[Sample]) -> Cohort:
+        """Read the pixels of `samples`. Runs in the actor of the twin.
+
+        Raises:
+            DataError: E3xx
+        """
+        ...
+
+    def load_anatomy(
+        self, samples: Sequence[Sample], slice_mm: float, kvp: float = REFERENCE_KV
+    ) -> TrueAnatomy | None:
+        """Return the true anatomy of one patient, or None if only acquired images exist.
+
+        Args:
+            samples: samples of one patient
+            slice_mm: slice thickness in mm
+            kvp: tube voltage in kV, on which the CT numbers of iodine and bone depend
+        """
+        return None
+
+
+class PatientSplit(Protocol):
+    """Interface of splits, which divide patients among twins (entry point `p2pftl.split`).
+
+    Attributes:
+        needs_classes: whether it makes the twins differ in their classes
+    """
+
+    needs_classes: ClassVar[bool] = False
+
+    def assign_patients(
+        self,
+        patients: Mapping[str, Sequence[Sample]],
+        twins: Sequence[str],
+        classes: int,
+        seed: int,
+    ) -> dict[str, list[str]]:
+        """Return the patient keys of each twin. Every patient occurs exactly once.
+
+        Args:
+            patients: patient key -> samples
+            twins: names of the twins
+            classes: number of classes
+            seed: seed of the run
+
+        Raises:
+            DataError: E303 or E304 if that is impossible
+        """
+        ...

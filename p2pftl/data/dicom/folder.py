@@ -1,0 +1,259 @@
+"""The usable CT slices in a folder of DICOM files as a hospital exports it.
+
+Each step returns the slices that go on, and notes why the others do not.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from pathlib import Path
+
+from p2pftl.data.archives import explain_other_file, list_unfolded_files, open_file, stamp_file
+from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
+from p2pftl.data.dicom.pixels import read_hounsfield
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.dicom.slice_file import PREAMBLE_BYTES, begins_like_dicom, open_slices
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.files import name_file_by_rank
+from p2pftl.data.findings import Reason, explain_omission, make_not_a_slice_error
+from p2pftl.data.manifest import Manifest, ManifestRow
+from p2pftl.data.patients import hash_pixels, is_distinctive
+from p2pftl.errors import DataError
+
+SUFFIXES = frozenset({".dcm", ".dicom", ".ima"})
+_NOT_DICOM = Reason("E310", "left out: not DICOM")
+_NOT_IN_TABLE = Reason("E333", "left out: no line of the table names them")
+_BURNT_IN = Reason("E326", "are derived and may have text burnt in: look at them")
+_UNSPECIFIED = Reason("E320", "are taken for HU, as assume_hu says; their header names no unit")
+
+
+@dataclass(frozen=True)
+class ListedFile:
+    """A file that may be DICOM.
+
+    Attributes:
+        path: the file; it can lie in a zip file
+        where: description of it, for error messages
+        row: the line of the table that names it or a folder around it
+    """
+
+    path: Path = field(repr=False)
+    where: str
+    row: ManifestRow | None = None
+
+
+@dataclass(frozen=True)
+class ListedSlice:
+    """A CT slice of a patient.
+
+    Attributes:
+        file: its file
+        header: its header
+        row: the line of the table for it
+        fingerprint: what it shares with its copies only; empty before its pixels are checked
+        reasons: what was changed in it, or is in doubt
+    """
+
+    file: ListedFile
+    header: SliceHeader
+    row: ManifestRow | None
+    fingerprint: bytes = b""
+    reasons: tuple[Reason, ...] = ()
+
+
+@dataclass
+class FolderReader:
+    """Reads a folder step by step, and keeps why files and slices were left out.
+
+    Attributes:
+        broken: "refuse" raises the error of a bad file, "skip" counts it
+        assume_hu: whether values of an unspecified unit are taken for HU
+        kernels: name -> group of the kernels that the user has added
+        file_omissions, slice_omissions: a reason for each file and each slice that was left out
+    """
+
+    broken: str = "refuse"
+    assume_hu: bool = False
+    kernels: Mapping[str, KernelGroup] = field(default_factory=dict)
+    file_omissions: list[Reason] = field(default_factory=list)
+    slice_omissions: list[Reason] = field(default_factory=list)
+
+    @property
+    def omissions(self) -> list[Reason]:
+        """A reason for each file and each slice that was left out."""
+        return [*self.file_omissions, *self.slice_omissions]
+
+    def list_dicom_files(self, root: str, manifest: Manifest | None) -> list[ListedFile]:
+        """Return the files below `root` that claim to be DICOM, and that the table names.
+
+        Raises:
+            DataError: E301, E307, E308
+        """
+        paths = list_unfolded_files(root)
+        rows = {row.file: row for row in manifest.rows if not row.id} if manifest else {}
+        claims: dict[Path, ManifestRow | None] = {}
+        for path in map(Path, map(os.path.normpath, paths)):
+            row = next((rows[p] for p in (path, *path.parents) if p in rows), None)
+            if path not in rows and not claims_to_be_dicom(path):
+                self.file_omissions += explain_other_file(path, _NOT_DICOM)
+            elif rows and row is None:
+                self.file_omissions.append(_NOT_IN_TABLE)
+            else:
+                claims[path] = row
+        files = [
+            ListedFile(path, _name_file(root, path, row, number, len(claims)), row)
+            for number, (path, row) in enumerate(claims.items(), 1)
+        ]
+        if rows:  # a line that has matched nothing is read as a file, which tells what is wrong
+            matched = {place for path in claims for place in (path, *path.parents)}
+            for path, row in rows.items():
+                if path not in matched and not os.path.isdir(path):
+                    files.append(ListedFile(path, row.where, row))
+                elif path not in matched and self.broken == "refuse":
+                    raise _make_no_file_error(row.where, "remove the line, or set broken: skip")
+        if not files:
+            fix = "files end in .dcm, or hold DICM at byte 128; unpack archives other than zip"
+            raise _make_no_file_error(root, fix)
+        return files
+
+    def read_headers(self, files: Sequence[ListedFile]) -> list[ListedSlice]:
+        """Return the CT slices of patients in the files.
+
+        Raises:
+            DataError: E3xx
+        """
+        slices: list[ListedSlice] = []
+        for file in files:
+            try:
+                with open_slices(file.path, file.where) as (headers, _):
+                    self._check_patient_hu(headers, file.where)
+            except DataError as error:
+                self.file_omissions.append(explain_omission(error, self.broken))
+                continue
+            named = map(self._name_kernel, headers)
+            slices += [ListedSlice(file, h, file.row, reasons=_explain_header(h)) for h in named]
+        return slices
+
+    def match_ids(self, slices: Sequence[ListedSlice], manifest: Manifest) -> list[ListedSlice]:
+        """Return the slices whose id is in a table of ids, each with its line.
+
+        Raises:
+            DataError: E334 for a line whose id no slice has
+        """
+        rows = {row.id: row for row in manifest.rows}
+        ids = [getattr(entry.header, manifest.id_field) for entry in slices]
+        present = set(ids)
+        for row in manifest.rows:
+            if row.id not in present and self.broken == "refuse":
+                fix = "has a spreadsheet dropped zeros? Else remove the line, or set broken: skip"
+                raise DataError("E334", "no CT slice has this id", where=row.where, fix=fix)
+        self.slice_omissions += [_NOT_IN_TABLE for key in ids if key not in rows]
+        return [
+            replace(s, row=rows[key]) for s, key in zip(slices, ids, strict=True) if key in rows
+        ]
+
+    def choose_series(
+        self, slices: Sequence[ListedSlice], choice: SeriesChoice
+    ) -> list[ListedSlice]:
+        """Return the slices of the series that `choice` wants."""
+        groups = group_by_series(slices)
+        verdicts = choice.judge_series([[entry.header for entry in group] for group in groups])
+        chosen: list[ListedSlice] = []
+        for group, verdict in zip(groups, verdicts, strict=True):
+            if verdict:
+                self.slice_omissions += [verdict] * len(group)
+            else:
+                guess = choice.explain_guess(group[0].header)
+                chosen += [replace(entry, reasons=(*entry.reasons, *guess)) for entry in group]
+        return chosen
+
+    def check_pixels(self, slices: Sequence[ListedSlice]) -> list[ListedSlice]:
+        """Return the slices whose pixels can be read and are not blank, with their fingerprints.
+
+        Raises:
+            DataError: E3xx
+        """
+        sound = []
+        for entry in slices:
+            path, where = entry.file.path, entry.file.where
+            result = inspect_pixels(path, where, stamp_file(path))[entry.header.frame]
+            if isinstance(result, DataError):
+                self.slice_omissions.append(explain_omission(result, self.broken))
+            else:
+                reasons = (*entry.reasons, *result[1])
+                sound.append(replace(entry, fingerprint=result[0], reasons=reasons))
+        return sound
+
+    def _name_kernel(self, header: SliceHeader) -> SliceHeader:
+        added = find_added_kernel(header.kernel_text, self.kernels)
+        return replace(header, kernel=added[0], kernel_group=added[1]) if added else header
+
+    def _check_patient_hu(self, headers: Sequence[SliceHeader], where: str) -> None:
+        if any(header.phantom for header in headers):
+            raise make_not_a_slice_error("images of phantoms", where)
+        if not self.assume_hu and any(header.unit_unspecified for header in headers):
+            raise DataError(
+                "E320",
+                "RescaleType (0028,1054) is not HU, but unspecified",
+                where=where,
+                fix="if you know that the values are HU, set assume_hu: true; else broken: skip",
+            )
+
+
+def claims_to_be_dicom(path: Path) -> bool:
+    """Return whether suffix or first bytes say DICOM; what cannot be read is left to the reader."""
+    if path.suffix.lower() in SUFFIXES:
+        return True
+    try:
+        with open_file(path, "", 2**31) as file:
+            return begins_like_dicom(file.read(PREAMBLE_BYTES))
+    except DataError as error:
+        return error.code != "E315"
+
+
+def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:
+    """Return the slices of each series; anonymizers give one UID to series of several studies."""
+    groups: dict[tuple[str, ...], list[ListedSlice]] = defaultdict(list)
+    for entry in slices:
+        groups[entry.header.patient, entry.header.study, entry.header.series].append(entry)
+    return list(groups.values())
+
+
+def _make_no_file_error(where: str, fix: str) -> DataError:
+    return DataError("E301", "no DICOM file in this folder", where=where, fix=fix)
+
+
+def _explain_header(header: SliceHeader) -> tuple[Reason, ...]:
+    doubts = [_UNSPECIFIED] * header.unit_unspecified + [_BURNT_IN] * header.burned_in_unclear
+    return (*header.oddities, *doubts)
+
+
+def _name_file(root: str, path: Path, row: ManifestRow | None, number: int, of: int) -> str:
+    return row.where if row and row.file == path else name_file_by_rank(root, number, of)
+
+
+@lru_cache(maxsize=2**18)
+def inspect_pixels(
+    path: Path, where: str, stamp: tuple[int, ...]
+) -> list[tuple[bytes, tuple[Reason, ...]] | DataError]:
+    """Return fingerprint and reasons, or the error, of each slice in a file. No pixel is kept.
+
+    The result is cached because a comparison plans many runs on the same files.
+    """
+    results: list[tuple[bytes, tuple[Reason, ...]] | DataError] = []
+    with open_slices(path, where) as (headers, data):
+        for header in headers:
+            try:
+                hu, reasons = read_hounsfield(header, data, where)
+            except DataError as error:
+                results.append(error.with_traceback(None))
+                continue
+            # a plain slice is a copy only of one with the same UID
+            name = f"{header.instance or path} {header.frame} {header.patient}"
+            salt = b"" if is_distinctive(hu) else os.fsencode(name)
+            results.append((hash_pixels(hu) + salt, tuple(reasons)))
+    return results

@@ -1,0 +1,191 @@
+"""Conversion of the stored pixels of a CT slice to Hounsfield units."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import Any, BinaryIO
+
+import numpy as np
+import numpy.typing as npt
+from pydicom.encaps import encapsulate, get_frame
+from pydicom.pixels.decoders.base import get_decoder
+
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.findings import NotASliceError, Reason
+from p2pftl.data.slice_geometry import Turn
+from p2pftl.errors import DataError
+
+UNCOMPRESSED_SYNTAXES = frozenset(
+    {"1.2.840.10008.1.2", "1.2.840.10008.1.2.1", "1.2.840.10008.1.2.1.99", "1.2.840.10008.1.2.2"}
+)
+_BIG_ENDIAN = "1.2.840.10008.1.2.2"
+_RLE = "1.2.840.10008.1.2.5"
+_JPEG_FRAMES = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC} | {0xF7}  # SOF0..SOF15 and JPEG-LS
+PADDING_HU = -1024  # for pixels without a measurement; also the lowest value of all others
+_USUAL_MAX_HU = 8192.0
+_MAX_HU = 32767.0  # of int16
+_WRAPPED = 2**16 - 4096  # from here on, unsigned values are what -4096..-1 look like
+
+_TURNED = Reason("E328", "turned or mirrored: the patient lay prone, on the side or feet first")
+_PADDED = Reason("E328", "filled: pixels that the header marks as not measured are shown as air")
+_WRAPPED_PADDING = Reason(
+    "E325", "filled: values above 32767 HU are taken for padding and shown as air; look at them"
+)
+_TOO_DENSE = Reason("E325", f"in doubt: values above {_USUAL_MAX_HU:.0f} HU, metal or a bad scale")
+_NO_AIR = Reason("E325", "in doubt: no value is below 0 HU; is RescaleIntercept right?")
+
+
+def can_decode(syntax: str) -> bool:
+    """Return whether a decoder for this transfer syntax is installed."""
+    if syntax in UNCOMPRESSED_SYNTAXES:
+        return True
+    try:
+        return bool(get_decoder(syntax).is_available)
+    except Exception:
+        return False
+
+
+def read_hounsfield(
+    header: SliceHeader, data: BinaryIO, where: str
+) -> tuple[npt.NDArray[np.float32], list[Reason]]:
+    """Read the pixels of a slice in HU, an axial one in patient order (see `Turn`).
+
+    HU = slope x stored + intercept (PS3.3 C.11.1), at least PADDING_HU, which padding gets too.
+
+    Args:
+        header: header of the slice
+        data: file to which the pixel offset of `header` refers
+        where: description of the file, for error messages
+
+    Returns:
+        The image, [rows, columns] float32, and what was changed in it or is in doubt.
+
+    Raises:
+        DataError: E312, E323; E332, a NotASliceError, if the slice is blank
+    """
+    if header.pixel_length >= 0:
+        stored = _read_uncompressed(header, data, where)
+    else:
+        stored = _decode_compressed(header, data, where)
+    values = _drop_unused_bits(header, stored)
+    if values.min() == values.max():
+        raise NotASliceError("E332", "every pixel has the same value", where=where, fix="remove it")
+    hu = values.astype(np.float32)
+    hu *= header.slope
+    hu += header.intercept
+    reasons = [_TURNED] if header.turn != Turn() else []
+    padding = _find_padding(header, stored)
+    if padding.any() and hu[padding].max() > PADDING_HU:  # below, all is shown alike anyway
+        reasons.append(_PADDED)
+    if hu.max() > _MAX_HU and (wrapped := (hu > _MAX_HU) & (values >= _WRAPPED) & ~padding).any():
+        reasons.append(_WRAPPED_PADDING)
+        padding |= wrapped
+    hu[padding] = PADDING_HU
+    reasons += [_TOO_DENSE] * bool(hu.max() > _USUAL_MAX_HU) + [_NO_AIR] * bool(hu.min() >= 0)
+    np.clip(hu, PADDING_HU, _MAX_HU, out=hu)
+    return np.ascontiguousarray(header.turn.turn_image(hu)), reasons
+
+
+def _read_uncompressed(header: SliceHeader, data: BinaryIO, where: str) -> npt.NDArray[np.generic]:
+    length = header.rows * header.columns * 2
+    data.seek(header.pixel_offset + header.frame * length)
+    raw = data.read(length)
+    if len(raw) < length:
+        raise DataError(
+            "E312",
+            f"PixelData is cut short: {len(raw)} of {length} bytes",
+            where=where,
+            fix="copy or export it again",
+        )
+    byte_order = ">" if header.transfer_syntax == _BIG_ENDIAN else "<"
+    dtype = byte_order + ("i2" if header.signed else "u2")
+    return np.frombuffer(raw, dtype).reshape(header.rows, header.columns)
+
+
+def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> npt.NDArray[np.generic]:
+    data.seek(header.pixel_offset)
+    stream = b""
+    with suppress(Exception):
+        stream = get_frame(data, header.frame, number_of_frames=header.frames)
+    # checked before decoding, which allocates memory for the size in the stream; RLE has none
+    claimed = None if header.transfer_syntax == _RLE else read_stream_size(stream)
+    if claimed not in (None, (header.rows, header.columns)):
+        raise DataError(
+            "E323",
+            "the compressed pixels have another image size than the header",
+            where=where,
+            fix="export it again",
+        )
+    layout: dict[str, Any] = {
+        "rows": header.rows,
+        "columns": header.columns,
+        "samples_per_pixel": 1,
+        "number_of_frames": 1,
+        "photometric_interpretation": "MONOCHROME2",
+        "pixel_representation": int(header.signed),
+        "bits_allocated": 16,
+        "bits_stored": header.bits_stored,
+        "pixel_keyword": "PixelData",
+    }
+    pixels: npt.NDArray[np.generic] | None = None
+    with suppress(Exception):
+        decoder = get_decoder(header.transfer_syntax)
+        pixels, _ = decoder.as_array(encapsulate([stream]), raw=True, index=0, **layout)
+    if (
+        pixels is None
+        or pixels.shape != (header.rows, header.columns)
+        or pixels.dtype.kind not in "iu"
+    ):
+        raise DataError(
+            "E312", "the compressed pixels are damaged", where=where, fix="copy or export it again"
+        )
+    return pixels
+
+
+def read_stream_size(stream: bytes) -> tuple[int, int] | None:
+    """Read the image size from the header of a JPEG, JPEG-LS or JPEG 2000 stream.
+
+    Returns:
+        (rows, columns), or None if there is no such header
+    """
+
+    def read_number(offset: int, size: int) -> int:
+        return int.from_bytes(stream[offset : offset + size], "big")
+
+    # the first marker counts: the other one can occur among the coded pixels
+    marker = re.search(rb"\xff\x4f\xff\x51|\xff\xd8\xff", stream)
+    if marker is None:
+        return None
+    start = marker.start()
+    if stream[start + 1] == 0x4F:  # JPEG 2000: SOC, SIZ
+        right, bottom, left, top = (read_number(start + 8 + 4 * i, 4) for i in range(4))
+        return bottom - top, right - left
+    segment = start + 2  # JPEG: SOI and the first segment
+    while segment <= len(stream) - 9 and stream[segment] == 0xFF:
+        if stream[segment + 1] in _JPEG_FRAMES:
+            return read_number(segment + 5, 2), read_number(segment + 7, 2)
+        segment += 2 + read_number(segment + 2, 2)
+    return None
+
+
+def _find_padding(header: SliceHeader, stored: npt.NDArray[np.generic]) -> npt.NDArray[np.bool_]:
+    """Return a mask of the pixels without a measurement."""
+    if header.padding is None:
+        return np.zeros(stored.shape, np.bool_)
+    lowest, highest = header.padding
+    values = stored.astype(np.int32)
+    return (values >= lowest) & (values <= highest)
+
+
+def _drop_unused_bits(
+    header: SliceHeader, stored: npt.NDArray[np.generic]
+) -> npt.NDArray[np.int32]:
+    """Clear the bits above `bits_stored`, which can contain overlays."""
+    values = stored.astype(np.int32)
+    if header.bits_stored == 16:
+        return values
+    if header.signed:
+        unused = 32 - header.bits_stored
+        return np.right_shift(np.left_shift(values, unused), unused)
+    return values & ((1 << header.bits_stored) - 1)

@@ -1,0 +1,162 @@
+"""The choice among the DICOM series of a study (key `series` of a data source)."""
+
+from __future__ import annotations
+
+import math
+import operator
+import re
+import unicodedata
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from p2pftl.data.dicom.kernels import is_same_kernel
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.findings import Reason
+from p2pftl.data.slice_geometry import find_plane
+from p2pftl.errors import DataError
+
+Phase = Literal["native", "contrast", "arterial", "venous", "delayed"]
+Series = Sequence[SliceHeader]
+
+_CONDITION = re.compile(r"\s*(<=|>=|<|>|=|)\s*(\d+(?:\.\d+)?)\s*(?:mm)?\s*")
+_COMPARISONS: dict[str, Callable[[float, float], bool]] = {
+    "<=": operator.le,
+    ">=": operator.ge,
+    "<": operator.lt,
+    ">": operator.gt,
+    "=": lambda a, b: abs(a - b) < 0.01,
+}
+# Words in SeriesDescription, in English, German and French. DICOM has no element for the phase that
+# classic CT images fill. The first that matches counts: "late arterial" is arterial.
+_PHASE_WORDS: dict[Phase, str] = {
+    "native": r"nativ\w*|plain|unenhanced|(non|pre|without|w ?o|no) ?(iv )?(contrast|con|enhanced)"
+    r"|(ohne|o) (km|kontrast\w*)|sans (iv|injection|contraste)",
+    "arterial": r"art|arteri[ae]l\w*",
+    "venous": r"ven|veno\w*|veineu\w*|portal\w*|pv|pvp",
+    "delayed": r"delay\w*|late|equilibrium|excret\w*|spae?t(e|phase)?|tardi(f|ve)",
+    "contrast": r"contraste?|enhanced|km|kontrastmittel|avec (iv|injection)|cta|ctpa|angio\w*",
+}
+
+
+@dataclass(frozen=True)
+class SeriesChoice:
+    """Which DICOM series are used. A series must meet all conditions that are given.
+
+    Attributes:
+        kernel: group (soft, standard, lung, bone) or name (B40f) of the kernel, or a list of them
+        thickness: slice thickness in mm: a number, or conditions such as "<=3" or ">=1, <3"
+        phase: native, contrast (any), arterial, venous or delayed; guessed from the description
+        plane: axial, coronal or sagittal
+        description: regular expression that SeriesDescription contains, in any case
+        pick: of the series of a study that meet the conditions: all, the thinnest, or the best:
+            axial before other planes, original before derived, then of those that cover at least
+            90 % of the longest the thinnest
+    """
+
+    kernel: str | tuple[str, ...] | None = None
+    thickness: float | str | None = None
+    phase: Phase | None = None
+    plane: Literal["axial", "coronal", "sagittal"] | None = None
+    description: str | None = None
+    pick: Literal["all", "thinnest", "best"] = "all"
+
+    def __post_init__(self) -> None:
+        if not all(map(_CONDITION.fullmatch, self._thickness_conditions())):
+            problem = "series.thickness is neither a number nor a condition"
+            raise DataError("E329", problem, fix='write 1.25, "<=3" or ">=1, <3"')
+        try:
+            re.compile(self.description or "")
+        except re.error:
+            problem = "series.description is no regular expression"
+            raise DataError("E329", problem, fix=r"put \ before ( ) [ ] + * ?") from None
+
+    def judge_series(self, candidates: Sequence[Series]) -> list[Reason | None]:
+        """Return why each series is left out, None for one that is used."""
+        candidates = [_put_typical_first(series) for series in candidates]
+        verdicts = [self._check_conditions(series[0]) for series in candidates]
+        studies: dict[tuple[str, str], list[int]] = defaultdict(list)
+        for number, (first, *_) in enumerate(candidates):
+            if self.pick != "all" and verdicts[number] is None:
+                studies[first.patient, first.study].append(number)
+        for numbers in studies.values():
+            winner = self._pick_one([candidates[number] for number in numbers])
+            for number in numbers[:winner] + numbers[winner + 1 :]:
+                verdicts[number] = Reason("E329", f"left out: not the {self.pick} of their study")
+        return verdicts
+
+    def explain_guess(self, header: SliceHeader) -> list[Reason]:
+        """Return what was guessed to choose the series of this slice."""
+        if self.phase is None:
+            return []
+        basis = "words in their description" if _read_phase(header) else "ContrastBolusAgent alone"
+        return [Reason("E329", f"are taken for phase {self.phase}, guessed from {basis}")]
+
+    def _check_conditions(self, header: SliceHeader) -> Reason | None:
+        kernels = (self.kernel,) if isinstance(self.kernel, str) else self.kernel or ()
+        names = (header.kernel, header.kernel_group, header.kernel_text)
+        phase = _read_phase(header) or ("contrast" if header.contrast else "native")
+        plane = find_plane(header.orientation)
+        if kernels and not any(is_same_kernel(own, name) for own in kernels for name in names):
+            found = f"kernel {header.kernel} ({header.kernel_group})"
+            if header.kernel_group == "unknown":
+                found = "kernel missing or not known; data.kernels adds one"
+        elif not all(_meets(header.thickness, text) for text in self._thickness_conditions()):
+            found = f"thickness {header.thickness:g} mm" if header.thickness else "no thickness"
+        elif self.phase not in (None, phase, None if phase == "native" else "contrast"):
+            found = f"phase {phase} (a guess)"
+        elif self.plane not in (None, plane):
+            found = f"plane {plane or 'unknown'}"
+        elif not re.search(self.description or "", header.description, re.IGNORECASE):
+            found = "another description"
+        else:
+            return None
+        return Reason("E329", f"left out by data.series: {found}")
+
+    def _thickness_conditions(self) -> list[str]:
+        return [] if self.thickness is None else str(self.thickness).split(",")
+
+    def _pick_one(self, candidates: Sequence[Series]) -> int:
+        """Return the position of the series to use. The order of the files never decides."""
+        kinds = [(find_plane(s[0].orientation) != "axial", s[0].derived) for s in candidates]
+        lengths = [_measure_length(series) for series in candidates]
+        longest = max(mm for mm, kind in zip(lengths, kinds, strict=True) if kind == min(kinds))
+
+        def rank(number: int) -> tuple[object, ...]:
+            first = candidates[number][0]
+            quality = kinds[number], lengths[number] < 0.9 * longest
+            thickness = first.thickness or math.inf
+            order = (quality, thickness) if self.pick == "best" else (thickness, quality)
+            return *order, -len(candidates[number]), first.series
+
+        return min(range(len(candidates)), key=rank)
+
+
+def _put_typical_first(series: Series) -> Series:
+    """Sort the slices so that the first speaks for most; a reformat can begin with an overview."""
+    kinds = [(find_plane(h.orientation), h.kernel, h.thickness or 0, h.derived) for h in series]
+    counts = Counter(kinds)
+    order = sorted(range(len(series)), key=lambda k: (-counts[kinds[k]], kinds[k]))
+    return [series[k] for k in order]
+
+
+def _meets(thickness: float | None, condition: str) -> bool:
+    match = _CONDITION.fullmatch(condition)
+    assert match
+    compare = _COMPARISONS[match[1] or "="]
+    return thickness is not None and compare(round(thickness, 3), float(match[2]))
+
+
+def _read_phase(header: SliceHeader) -> Phase | None:
+    plain = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFKD", header.description))
+    text = re.sub(r"[\W_]+", " ", plain.lower())
+    text = re.sub(r"\b(w|with) (and )?(w ?o|without) \w+", "", text)  # of the exam, not the series
+    phases = (phase for phase, words in _PHASE_WORDS.items() if re.search(rf"\b({words})\b", text))
+    return next(phases, None)
+
+
+def _measure_length(series: Series) -> float:
+    """Return the length in mm that a series covers."""
+    positions = [header.position or 0.0 for header in series]
+    return max(positions) - min(positions) + (series[0].thickness or 0.0)

@@ -1,0 +1,103 @@
+"""Header of one CT slice."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from p2pftl.data.dicom.kernels import KernelGroup, Vendor
+from p2pftl.data.findings import Reason
+from p2pftl.data.slice_geometry import Turn
+
+
+@dataclass(frozen=True)
+class SliceHeader:
+    """The values that p2pftl reads from the header of one CT slice.
+
+    They stay with the twin; repr() leaves out the identifiers.
+
+    Attributes:
+        rows, columns: size of the image in pixels
+        bits_stored: bits in use per pixel, 8..16
+        signed: whether stored values are signed
+        slope, intercept: HU = slope * stored value + intercept
+        padding: (lowest, highest) stored value that means "no measurement", or None
+        transfer_syntax: UID of the encoding
+        vendor: manufacturer
+        kernel: name of the reconstruction kernel, or "unknown"
+        kernel_group: group of the kernel
+        kernel_text: the kernel as the header spells it; only to be compared
+        thickness: slice thickness in mm, None if unknown
+        spacing: distance (between rows, between columns) in mm, None if unknown
+        orientation: six direction cosines of rows and columns, None if unknown
+        position: position along the slice normal in mm, None if unknown
+        corner: centre of the first pixel in mm (to the left, back and head), None if unknown
+        instance_number: number of the slice in its series, None if unknown
+        burned_in_unclear: whether a derived image does not say if text is burnt in
+        phantom: whether QualityControlImage (0028,0300) is YES
+        pixel_offset: byte offset of PixelData
+        pixel_length: length of PixelData in bytes, -1 if encapsulated
+        patient: PatientID
+        study, series, instance: UIDs of study, series and image
+        issuer, institution: who gave the PatientID and where the image was made, "" if unknown
+        birth_date: of the patient, "" if unknown
+        description: SeriesDescription
+        contrast: whether the header names a contrast agent
+        derived: whether the image was computed from others, as a reformat is
+        unit_unspecified: whether RescaleType says that the unit of the values is not known
+        frame, frames: number of the slice in its file, from 0, and of all slices in it
+        oddities: what is unusual about the file, but no reason to refuse it
+    """
+
+    rows: int
+    columns: int
+    bits_stored: int
+    signed: bool
+    slope: float
+    intercept: float
+    padding: tuple[int, int] | None
+    transfer_syntax: str
+    vendor: Vendor
+    kernel: str
+    kernel_group: KernelGroup
+    kernel_text: str = field(repr=False)
+    thickness: float | None
+    spacing: tuple[float, float] | None
+    orientation: tuple[float, ...] | None
+    position: float | None
+    corner: tuple[float, ...] | None
+    instance_number: int | None
+    burned_in_unclear: bool
+    phantom: bool
+    pixel_offset: int
+    pixel_length: int
+    patient: str = field(repr=False)
+    study: str = field(repr=False)
+    series: str = field(repr=False)
+    instance: str = field(repr=False)
+    issuer: str = field(repr=False)
+    institution: str = field(repr=False)
+    birth_date: str = field(repr=False)
+    description: str = field(repr=False)
+    contrast: bool
+    derived: bool
+    unit_unspecified: bool
+    frame: int
+    frames: int
+    oddities: tuple[Reason, ...]
+
+    @property
+    def turn(self) -> Turn:
+        """What brings the slice into patient order."""
+        return Turn.from_orientation(self.orientation)
+
+    @property
+    def extent(self) -> tuple[float, float]:
+        """Height and width of the slice in patient order: in mm, or in pixels without spacing."""
+        between_rows, between_columns = self.spacing or (1.0, 1.0)
+        height, width = self.rows * between_rows, self.columns * between_columns
+        return (width, height) if self.turn.transpose else (height, width)
+
+    @property
+    def scanner(self) -> str:
+        """Acquisition group: vendor and kernel, such as "SIEMENS B70f" or "SIEMENS unknown"."""
+        return f"{self.vendor} {self.kernel}"

@@ -1,0 +1,104 @@
+"""What a reader left out, changed or guessed, counted by reason. No finding quotes a header."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from p2pftl.data.cohort import Catalogue
+from p2pftl.errors import DataError
+
+_SET_ASIDE = "only CT slices of patients are read, not "
+
+
+class Reason(NamedTuple):
+    """What happened to an image, and why.
+
+    Attributes:
+        code: error code, "E3xx"
+        text: the words after "12 of 340 slices", such as "left out: scouts"
+    """
+
+    code: str
+    text: str
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A note about the data.
+
+    Attributes:
+        code: error code, "E3xx"
+        problem: what was found
+        count: number of files, slices, series or patients with it
+        total: their number in all, 0 if the note counts nothing
+        unit: what is counted, in the plural
+    """
+
+    code: str
+    problem: str
+    count: int = 1
+    total: int = 0
+    unit: str = ""
+
+    def __str__(self) -> str:
+        share = f"{self.count} of {self.total} {self.unit} " if self.total else ""
+        return f"{self.code} {share}{self.problem}"
+
+
+@dataclass(frozen=True)
+class Survey:
+    """A catalogue and the notes about its data."""
+
+    catalogue: Catalogue
+    findings: tuple[Finding, ...]
+
+    def annotate_catalogue(self) -> Catalogue:
+        """Return the catalogue with the findings as its notes."""
+        return replace(self.catalogue, notes=tuple(map(str, self.findings)))
+
+
+class NotASliceError(DataError):
+    """A sound file that is no CT slice of a patient. Readers of folders set it aside."""
+
+
+def make_not_a_slice_error(kind: str, where: str) -> NotASliceError:
+    """Return the error for a file of another `kind`, in the plural, such as "scouts"."""
+    return NotASliceError("E319", _SET_ASIDE + kind, where=where, fix="give a CT slice")
+
+
+def explain_omission(error: DataError, broken: str = "skip") -> Reason:
+    """Return why a file is left out, in words that all files with this fault share.
+
+    Args:
+        error: what reading the file raised
+        broken: "refuse" to accept only a file that is sound, but no slice
+
+    Raises:
+        DataError: `error`, if it is not accepted
+    """
+    if broken == "refuse" and not isinstance(error, NotASliceError):
+        raise error
+    fault = re.sub(r"(: \d|; allowed).*", "", error.problem.removeprefix(_SET_ASIDE))
+    return Reason(error.code, f"left out: {fault}")
+
+
+def make_empty_error(thing: str, omissions: Iterable[Reason], where: str) -> DataError:
+    """Return the error for data of which every `thing` was left out, with the main reasons."""
+    reasons = "; ".join(f"{n} {text}" for (_, text), n in Counter(omissions).most_common(8))
+    return DataError("E301", f"no usable {thing}: {reasons}", where=where)
+
+
+def count_reasons(reasons: Iterable[Reason], total: int, unit: str) -> tuple[Finding, ...]:
+    """Return a finding for each reason, with the number of times that it is given.
+
+    Args:
+        reasons: one for each thing that it concerns
+        total: number of all things
+        unit: what they are, in the plural
+    """
+    counts = sorted(Counter(reasons).items())
+    return tuple(Finding(code, text, count, total, unit) for (code, text), count in counts)

@@ -1,0 +1,243 @@
+"""Reader for CSV tables of images: `file,label[,patient][,split][,scanner]`, one per line."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from p2pftl.data.findings import Finding
+from p2pftl.data.tables import Table, read_table
+from p2pftl.errors import DataError
+
+MANIFEST_COLUMNS = "file,label[,patient][,split][,scanner]"
+TEXT_CAP = 200  # characters of a label, patient or scanner
+# columns that can stand in place of `file` for DICOM, the finest first -> field of SliceHeader
+ID_COLUMNS = {
+    "sopinstanceuid": "instance",
+    "seriesinstanceuid": "series",
+    "studyinstanceuid": "study",
+    "patientid": "patient",
+}
+
+_SPLITS = {
+    "": "",
+    "train": "train",
+    "training": "train",
+    "test": "test",
+    "val": "val",
+    "valid": "val",
+    "validation": "val",
+}
+
+
+@dataclass(frozen=True)
+class ManifestRow:
+    """One line of a manifest.
+
+    Attributes:
+        where: manifest and line number, for error messages
+        file: path of the image, or of a folder of images
+        label: name of the class
+        patient, split, scanner: "" if the table has no such column
+        targets: numbers in the columns asked for, None where a cell is empty
+        id: the DICOM id that the line names in place of a file, else ""
+    """
+
+    where: str
+    file: Path
+    label: str
+    patient: str = field(default="", repr=False)
+    split: str = ""
+    scanner: str = ""
+    targets: tuple[float | None, ...] = ()
+    id: str = field(default="", repr=False)
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """A table of images.
+
+    Attributes:
+        rows: its lines
+        findings: what was guessed in reading it
+        id_field: field of SliceHeader that the ids of the rows are values of, "" for files
+    """
+
+    rows: tuple[ManifestRow, ...]
+    findings: tuple[Finding, ...] = ()
+    id_field: str = ""
+
+
+def read_manifest(
+    manifest: str, root: str | None, targets: Sequence[str] = (), *, allow_ids: bool = False
+) -> Manifest:
+    """Read a manifest, see `read_table`. Other columns are ignored.
+
+    Args:
+        manifest: path of the table
+        root: folder to which the column `file` is relative, None for the folder of the table
+        targets: columns with numbers that are read instead of `label`
+        allow_ids: whether one of ID_COLUMNS can stand in place of `file`
+
+    Raises:
+        DataError: E301, E307 or E308 if the table cannot be read, E333 for a missing label or
+            value, E334 for any other fault in it
+    """
+    folder = Path(root).expanduser() if root else Path(manifest).expanduser().parent
+    table, columns = read_table(manifest), tuple(name.lower() for name in targets)
+    key, id_field = _find_id_column(table) if allow_ids else ("file", "")
+    header = MANIFEST_COLUMNS.replace("label", ",".join(columns) or "label")
+    table.require_columns((key, *(columns or ("label",))), header)
+    rows: list[ManifestRow] = []
+    first: dict[tuple[Path, str], int] = {}
+    for number, cells in table.lines:
+        if table.has_decimal_comma:
+            cells = cells | {name: cells[name].replace(",", ".") for name in columns}
+        row = _parse_manifest_row(cells, f"{manifest}:{number}", folder, columns, key)
+        if (line := first.setdefault((row.file, row.id), number)) != number:
+            problem = f"this {'id' if row.id else 'file'} is already in line {line}"
+            raise DataError("E334", problem, where=row.where, fix="keep one of the lines")
+        rows.append(row)
+    _check_rows(rows, targets, manifest, header)
+    doubts = () if allow_ids else table.check_patient_column()  # DICOM slices name their patients
+    return Manifest(tuple(rows), (*table.findings, *doubts), id_field)
+
+
+def _find_id_column(table: Table) -> tuple[str, str]:
+    """Return the column that names the images, and its field of SliceHeader ("" for files)."""
+    plain = {re.sub(r"[\s_]", "", column): column for column in table.columns}
+    ids = [(plain[name], id_field) for name, id_field in ID_COLUMNS.items() if name in plain]
+    return ("file", "") if "file" in table.columns or not ids else ids[0]
+
+
+def _check_rows(
+    rows: Sequence[ManifestRow], targets: Sequence[str], manifest: str, header: str
+) -> None:
+    if not rows:
+        raise DataError("E334", "has no files", where=manifest, fix=f"add lines below {header}")
+    for place, name in enumerate(targets):
+        if all(row.targets[place] is None for row in rows):
+            raise DataError(
+                "E333",
+                f"column {name} has no value",
+                where=manifest,
+                fix="fill it, or leave it out",
+            )
+    for column in ("patient", "scanner"):
+        empty = [row.where for row in rows if not getattr(row, column)]
+        if empty and len(empty) < len(rows):
+            raise DataError(
+                "E334",
+                f"{column} is empty here but not elsewhere",
+                where=empty[0],
+                fix=f"fill {column} in every line or in none",
+            )
+
+
+def check_has_table(targets: Sequence[str], manifest: str | None) -> None:
+    """Check that there is a table to read `targets` from.
+
+    Raises:
+        DataError: E333
+    """
+    if targets and not manifest:
+        raise DataError(
+            "E333",
+            "targets are columns of a table, and there is none",
+            where="data.targets",
+            fix=f"add `manifest`, a CSV table with the columns file,{','.join(targets)}",
+        )
+
+
+def find_amounts(targets: Sequence[str], rows: Sequence[ManifestRow]) -> tuple[str, ...]:
+    """Return the names of the targets that have other values than 0 and 1."""
+    return tuple(
+        name
+        for place, name in enumerate(targets)
+        if not {row.targets[place] for row in rows} <= {None, 0, 1}
+    )
+
+
+def parse_split(cell: str, where: str) -> str:
+    """Return "train", "val", "test" or "" for a cell of the column `split`.
+
+    Raises:
+        DataError: E334 for any other text
+    """
+    split = _SPLITS.get(cell.lower())
+    if split is None:
+        raise DataError(
+            "E334",
+            "split is not train, val or test",
+            where=where,
+            fix="write train, val, test or nothing",
+        )
+    return split
+
+
+def resolve_cell_path(cell: str, folder: Path, where: str) -> Path:
+    """Return the path in a cell, which may have the backslashes of Windows.
+
+    Raises:
+        DataError: E334 if it is empty or outside `folder`
+    """
+    path = Path(os.path.normpath(folder / cell.replace("\\", "/")))
+    if not cell or not path.is_relative_to(os.path.normpath(folder)):
+        raise DataError(
+            "E334",
+            "a path is empty, or outside the data folder",
+            where=where,
+            fix="paths are relative to data.path, or to the folder of the table",
+        )
+    return path
+
+
+def _parse_manifest_row(
+    cells: dict[str, str], where: str, folder: Path, targets: Sequence[str], key: str
+) -> ManifestRow:
+    if not cells[key]:
+        raise DataError("E334", f"{key} is empty", where=where, fix="name an image")
+    label = "" if targets else cells["label"]
+    if not (label or targets):
+        raise DataError(
+            "E333", "label is empty", where=where, fix="name a class or delete the line"
+        )
+    split = parse_split(cells.get("split", ""), where)
+    if any(len(cells.get(column, "")) > TEXT_CAP for column in ("label", "patient", "scanner")):
+        raise DataError(
+            "E334", f"label, patient or scanner has more than {TEXT_CAP} characters", where=where
+        )
+    return ManifestRow(
+        where,
+        resolve_cell_path(cells[key], folder, where) if key == "file" else folder,
+        label,
+        cells.get("patient", ""),
+        split,
+        cells.get("scanner", ""),
+        tuple(_parse_number(cells[name], f"{where}: {name}") for name in targets),
+        "" if key == "file" else cells[key],
+    )
+
+
+def _parse_number(cell: str, where: str) -> float | None:
+    """Return the number in a cell, None for an empty one.
+
+    Raises:
+        DataError: E333 if it is no finite number
+    """
+    if not cell:
+        return None
+    with suppress(ValueError):
+        if math.isfinite(value := float(cell)):
+            return value
+    raise DataError(
+        "E333",
+        "is not a number",
+        where=where,
+        fix="write numbers without a sign for thousands, and nothing where the value is unknown",
+    )

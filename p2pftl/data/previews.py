@@ -1,0 +1,81 @@
+"""Small images for the report, written by the twins."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+from PIL import Image, ImageDraw, ImageFont
+
+from p2pftl.atomic_write import make_private_folder
+from p2pftl.data.boxes import BoxCohort, Boxes, draw_box_frames
+from p2pftl.data.cohort import Cohort
+
+MIN_DIFFERENCE_SPAN = 50.0  # smallest difference (HU or grey levels) shown as black or white
+CAPTION_HEIGHT = 14  # pixels
+TRUE_BOX_RGB, PREDICTED_BOX_RGB = (80, 220, 100), (255, 150, 40)  # green, orange
+
+
+def write_preview(cohort: Cohort, path: Path) -> None:
+    """Write one image of each class, side by side, as a PNG. Findings with boxes get a frame."""
+    rows = [int(np.flatnonzero(cohort.labels == label)[0]) for label in np.unique(cohort.labels)]
+    if isinstance(cohort, BoxCohort):
+        write_detections(cohort, rows, [], path)
+    else:
+        images = cohort.images(rows)[:, 0]
+        slices = images[:, images.shape[1] // 2] if images.ndim == 4 else images
+        _save_grey_png(np.hstack(list(slices)), path)
+
+
+def write_detections(
+    cohort: BoxCohort, rows: Sequence[int], predicted: Sequence[Boxes], path: Path
+) -> None:
+    """Write images side by side, with green frames for true boxes and orange for predicted ones.
+
+    Args:
+        cohort: the images
+        rows: rows of the images to show
+        predicted: predicted boxes of each of them, or empty
+        path: PNG file to write
+    """
+    layers = [[(boxes, PREDICTED_BOX_RGB)] for boxes in predicted] or [[] for _ in rows]
+    images = [
+        draw_box_frames(image, [*layer, (cohort.boxes[row], TRUE_BOX_RGB)])
+        for row, image, layer in zip(rows, cohort.images(rows)[:, 0], layers, strict=True)
+    ]
+    make_private_folder(path.parent)
+    Image.fromarray(np.hstack(images)).save(path, optimize=True)
+
+
+def write_comparison(pair: Cohort, path: Path, title: str) -> None:
+    """Write two images and their difference side by side, with captions.
+
+    Args:
+        pair: cohort of two images, before and after a change
+        path: PNG file to write
+        title: caption above all three
+    """
+    before, after = pair.images([0, 1])[:, 0]
+    difference = pair.pixels[1].astype(np.float32) - pair.pixels[0]
+    span = max(MIN_DIFFERENCE_SPAN, float(np.ceil(np.percentile(np.abs(difference), 99))))
+    images = np.hstack((before, after, np.clip(difference / (2 * span) + 0.5, 0, 1)))
+    side, unit = before.shape[1], "HU" if pair.unit == "HU" else "levels"
+    title_row = _draw_captions((f"{title} (synthetic)",), 3 * side)
+    captions = _draw_captions(("before", "after", f"change, +-{span:.0f} {unit}"), side)
+    _save_grey_png(np.vstack((title_row, captions, images)), path)
+
+
+def _draw_captions(captions: tuple[str, ...], width: int) -> npt.NDArray[np.float32]:
+    """Draw captions side by side, white on black, each `width` pixels wide."""
+    strip = Image.new("L", (width * len(captions), CAPTION_HEIGHT))
+    draw = ImageDraw.Draw(strip)
+    for i, caption in enumerate(captions):
+        draw.text((i * width + 2, 1), caption, fill=255, font=ImageFont.load_default(10))
+    return np.asarray(strip, np.float32) / np.float32(255)
+
+
+def _save_grey_png(grey: npt.NDArray[np.float32], path: Path) -> None:
+    make_private_folder(path.parent)
+    Image.fromarray(np.rint(grey * 255).astype(np.uint8)).save(path, optimize=True)

@@ -1,0 +1,96 @@
+"""Settings of a scanner in a scenario."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Annotated, Any, Literal
+
+from annotated_types import Ge, Gt, Interval, Le
+
+from p2pftl.data.contrast import REFERENCE_KV
+from p2pftl.data.kernel_table import BuiltInKernel, Kernel, KernelCurve, find_kernel
+
+MIN_PITCH, MAX_PITCH = 0.2, 2.0
+# described and hashed only where they are set, so that digests and caches without them stay valid
+OPTIONAL_SETTINGS = ("pitch", "modulation", "reference_mm")
+
+
+@dataclass(frozen=True)
+class Scanner:
+    """Settings of one CT scanner.
+
+    Attributes:
+        vendor: manufacturer whose DICOM headers it writes
+        kernel: reconstruction kernel: soft, standard, lung, bone, or a name in `kernels`
+        kvp: tube voltage in kV
+        mas: tube current-time product per rotation in mA s, at dose 1
+        dose: factor on `mas`
+        slice_mm: slice thickness in mm
+        hu_offset: calibration error in HU
+        speed: compute speed of the twin relative to the nominal one (2 = twice as fast)
+        pitch: table feed per rotation divided by the collimation
+        modulation: strength of the tube current modulation by patient size: 0 for a fixed current,
+            1 for the same noise in all patients
+        reference_mm: water equivalent diameter in mm of the patient who gets `mas` with modulation
+        kernels: the added kernels of the scenario, by name; not a key of the file
+    """
+
+    vendor: Literal["SIEMENS", "GE", "PHILIPS", "TOSHIBA"] = "SIEMENS"
+    kernel: str = "standard"
+    kvp: Annotated[float, Interval(ge=70, le=140)] = 120.0
+    mas: Annotated[float, Gt(0), Le(1000)] = 100.0
+    dose: Annotated[float, Gt(0), Le(10)] = 1.0
+    slice_mm: Annotated[float, Interval(ge=0.5, le=10)] = 1.5
+    hu_offset: Annotated[float, Interval(ge=-200, le=200)] = 0.0
+    speed: Annotated[float, Ge(0.001), Le(1000)] = 1.0
+    pitch: Annotated[float, Interval(ge=MIN_PITCH, le=MAX_PITCH)] = 1.0
+    modulation: Annotated[float, Interval(ge=0, le=1)] = 0.0
+    reference_mm: Annotated[float, Interval(ge=100, le=500)] = 240.0
+    kernels: Mapping[str, Kernel] = field(default_factory=dict, hash=False, metadata={"key": False})
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any]) -> Scanner:
+        """Return the scanner of `dataclasses.asdict`, after that went through JSON."""
+        kernels = {
+            name: Kernel(kernel["group"], tuple(map(tuple, kernel["mtf"])))
+            for name, kernel in values["kernels"].items()
+        }
+        return cls(**{**values, "kernels": kernels})
+
+    @property
+    def kernel_group(self) -> BuiltInKernel:
+        """The built-in kernel that is most like `kernel`."""
+        return find_kernel(self.kernel, self.kernels).group
+
+    @property
+    def curve(self) -> KernelCurve:
+        """The MTF of the kernel, or its group if it has none of its own."""
+        return find_kernel(self.kernel, self.kernels).mtf or self.kernel_group
+
+    @property
+    def cache_key(self) -> tuple[str | float, ...]:
+        """The settings that change the pixels of a simulated image."""
+        numbers = self.kvp, self.mas, self.dose, self.slice_mm, self.hu_offset
+        optional = [f"{name}={value}" for name, value in self._select_optional().items()]
+        if self.kvp != REFERENCE_KV:
+            optional.append("contrast")  # older caches have the contrast of 120 kV at any voltage
+        if self.kernel in self.kernels:
+            optional.append(repr(self.curve))
+        return self.kernel, *map(float, numbers), *optional
+
+    def describe(self) -> dict[str, Any]:
+        """Return the settings by name, for events and plans."""
+        left_out = (*OPTIONAL_SETTINGS, "kernels")
+        always = {key: value for key, value in asdict(self).items() if key not in left_out}
+        return always | self._select_optional()
+
+    def _select_optional(self) -> dict[str, float]:
+        values = {name: float(getattr(self, name)) for name in OPTIONAL_SETTINGS}
+        return {name: value for name, value in values.items() if value != getattr(Scanner, name)}
+
+    @property
+    def protocol(self) -> tuple[str, float, float, float]:
+        """What the header of an image says of its acquisition: kernel, kV, mA s, slice in mm."""
+        mas = round(self.mas * self.dose, 6)  # a dose that is changed and changed back is the same
+        return self.kernel, self.kvp, mas, self.slice_mm

@@ -1,0 +1,385 @@
+"""A different data source, label set and test set for every twin (data source `domains`)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import groupby
+from typing import Annotated
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Ge, Interval, MultipleOf
+
+from p2pftl.data.cohort import (
+    Catalogue,
+    Cohort,
+    DataSource,
+    ImageLocation,
+    PatientSplit,
+    ProgressCallback,
+    Sample,
+    Shard,
+)
+from p2pftl.data.files import resize_to_square
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.split import Iid, split_into_shards
+from p2pftl.errors import DataError, suggest_name
+from p2pftl.registry import NestedPolicy
+from p2pftl.rng import derive_seed, make_generator
+
+Bound = Annotated[float, Interval(ge=0, le=1)]
+# sources of volumes, or of images with boxes instead of a class
+REGION_SOURCES = (
+    "phantom_boxes",
+    "dicom_boxes",
+    "coco_boxes",
+    "labelled_volumes",
+    "phantom_volumes",
+    "volumes",
+)
+_DOMAIN_SEPARATOR = "/"  # between the name of the domain and the patient's local key
+
+
+@dataclass(frozen=True)
+class Domain:
+    """The data of one twin: a data source and the part of it that is used.
+
+    Attributes:
+        source: the data source
+        keep_classes: classes to use, in label order; null: all
+        share: range [from, to] of the patients of each class, as fractions, in the order of the
+            source. Domains with ranges that do not overlap have no patient in common.
+        max_patients: number of patients per class to keep, chosen at random; null: all
+    """
+
+    source: DataSource
+    keep_classes: tuple[str, ...] | None = None
+    share: tuple[Bound, Bound] = (0.0, 1.0)
+    max_patients: Annotated[int, Ge(2)] | None = None
+
+
+@dataclass(frozen=True)
+class Domains(DataSource):
+    """Every twin has a domain: a data source, a label set and a test set of its own.
+
+    All images become grey; HU are scaled by the window of their source.
+
+    Attributes:
+        domains: name -> a data source, with the optional keys `keep_classes`, `share` and
+            `max_patients`. Twins get the domain of their own name, or, if the names differ, the
+            domains in order.
+        left_out: domain that is only used for testing: its twin is scored, but does not train and
+            sends nothing
+        size: side of the images in pixels
+    """
+
+    domains: dict[
+        str,
+        Annotated[Domain, NestedPolicy("data", ("domains", *REGION_SOURCES), slot="source")],
+    ]
+    left_out: str | None = None
+    size: Annotated[int, Interval(ge=16, le=512), MultipleOf(8)] = 64
+
+    def __post_init__(self) -> None:
+        """Check the names and shares of the domains.
+
+        Raises:
+            DataError: E303 for an unknown domain in `left_out`, a name that is empty or contains
+                "/", or an empty share
+        """
+        if self.left_out is not None and self.left_out not in self.domains:
+            problem = f"there is no domain {self.left_out} to leave out"
+            raise DataError(
+                "E303",
+                problem,
+                where="data.left_out",
+                fix=suggest_name(self.left_out, tuple(self.domains)),
+            )
+        for name, domain in self.domains.items():
+            if _DOMAIN_SEPARATOR in name or not name:
+                raise DataError(
+                    "E303",
+                    "the name of a domain is empty or has a /",
+                    where="data.domains",
+                    fix="give it another name",
+                )
+            if not domain.share[0] < domain.share[1]:
+                problem = f"a share from {domain.share[0]:g} to {domain.share[1]:g} is empty"
+                raise DataError(
+                    "E303",
+                    problem,
+                    where=f"data.domains.{name}.share",
+                    fix="give the smaller number first",
+                )
+
+    def assign_domains(self, twins: Collection[str]) -> dict[str, str]:
+        """Return the name of each twin's domain.
+
+        Raises:
+            DataError: E303 if the numbers of twins and domains differ
+        """
+        if set(twins) == set(self.domains):
+            return {twin: twin for twin in twins}
+        if len(twins) != len(self.domains):
+            problem = f"{len(self.domains)} domains for {len(twins)} twins"
+            raise DataError("E303", problem, where="data.domains", fix="give each twin one domain")
+        return dict(zip(twins, self.domains, strict=True))
+
+    def is_left_out(self, twin: str, twins: Collection[str]) -> bool:
+        """Return whether the domain of `twin` is the one that is only used for testing."""
+        return self.left_out is not None and self.assign_domains(twins).get(twin) == self.left_out
+
+    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+        """List the samples of all domains. Classes are numbered within their domain.
+
+        Raises:
+            DataError: E303, E306, E333, and the errors of the domains' sources
+        """
+        domain_names = self.assign_domains(scanners)
+        listed: list[tuple[DataSource, Catalogue]] = []  # to read the headers of a folder once
+        catalogues: dict[str, Catalogue] = {}
+        for twin, name in domain_names.items():
+            domain, domain_seed = self.domains[name], _derive_domain_seed(seed, name)
+            full = next((known for source, known in listed if source == domain.source), None)
+            if full is None:
+                full = domain.source.list_samples({twin: scanners[twin]}, domain_seed)
+                if not full.synthetic:  # synthetic samples depend on the seed
+                    listed.append((domain.source, full))
+            catalogues[twin] = _select_domain_samples(name, domain, full, domain_seed)
+        _check_domains_disjoint(catalogues)
+        max_classes = max(len(catalogue.classes) for catalogue in catalogues.values())
+        return Catalogue(
+            samples=tuple(
+                _add_domain_prefix(domain_names[twin], sample)
+                for twin, catalogue in catalogues.items()
+                for sample in catalogue.samples
+            ),
+            classes=tuple(f"class {k + 1}" for k in range(max_classes)),
+            synthetic=all(catalogue.synthetic for catalogue in catalogues.values()),
+            unit="grey",
+            notes=tuple(
+                note.replace(" ", f" {twin}: ", 1)  # after its code
+                for twin, catalogue in catalogues.items()
+                for note in catalogue.notes
+            ),
+            classes_by_twin={twin: catalogue.classes for twin, catalogue in catalogues.items()},
+            checksum="".join(catalogue.checksum for catalogue in catalogues.values()),
+        )
+
+    def make_shards(
+        self, catalogue: Catalogue, twins: Sequence[str], test: float, validation: float, seed: int
+    ) -> dict[str, Shard]:
+        """Return a shard per twin, with training, validation and test samples of its own domain.
+
+        Args:
+            catalogue: samples of all domains
+            twins: names of the twins
+            test: fraction of the patients for the test set
+            validation: fraction of the patients for validation
+            seed: seed of the run
+
+        Raises:
+            DataError: E304, E306
+        """
+        shards: dict[str, Shard] = {}
+        for twin, name in self.assign_domains(twins).items():
+            samples = tuple(sample for sample in catalogue.samples if domain_of(sample) == name)
+            domain = replace(catalogue, samples=samples, classes=catalogue.classes_by_twin[twin])
+            shards |= split_into_shards(
+                domain, (twin,), Iid(), test, validation, _derive_domain_seed(seed, name)
+            )
+        return shards
+
+    def prepare(
+        self,
+        shards: Mapping[str, Shard],
+        scanners: Mapping[str, Scanner],
+        seed: int,
+        progress: ProgressCallback,
+    ) -> dict[str, Shard]:
+        """Let the source of each domain create the files that it needs."""
+        prepared = {}
+        for twin, shard in shards.items():
+            name = domain_of(shard.train[0])
+            source_shards = self.domains[name].source.prepare(
+                {twin: _map_samples(_strip_domain_prefix, shard)},
+                {twin: scanners[twin]},
+                _derive_domain_seed(seed, name),
+                progress,
+            )
+            prepared[twin] = _map_samples(partial(_add_domain_prefix, name), source_shards[twin])
+        return prepared
+
+    def find_origin(self, sample: Sample) -> tuple[DataSource, Sample]:
+        """Return the source of a sample's domain, and the sample as that source knows it."""
+        return self.domains[domain_of(sample)].source, _strip_domain_prefix(sample)
+
+    def read(self, samples: Sequence[Sample]) -> Cohort:
+        """Read pixels of any domain as [N, size, size] uint8.
+
+        Raises:
+            DataError: E3xx
+        """
+        pixels = [np.empty((0, self.size, self.size), np.uint8)]
+        labels = [np.empty(0, np.int64)]
+        for name, domain_samples in groupby(samples, domain_of):
+            cohort = self.domains[name].source.read(list(map(_strip_domain_prefix, domain_samples)))
+            pixels.append(convert_to_grey(cohort, self.size))
+            labels.append(cohort.labels)
+        return Cohort(np.concatenate(pixels), np.concatenate(labels), "grey")
+
+
+def convert_to_grey(cohort: Cohort, size: int) -> npt.NDArray[np.uint8]:
+    """Return the images of a cohort as [N, size, size] uint8: resized, then windowed."""
+    resized = [
+        np.rint(resize_to_square(image.astype(np.float32), size)).astype(cohort.pixels.dtype)
+        for image in cohort.pixels
+    ]
+    if not resized:
+        return np.empty((0, size, size), np.uint8)
+    return np.rint(replace(cohort, pixels=np.stack(resized)).images()[:, 0] * 255).astype(np.uint8)
+
+
+def make_twin_shards(
+    source: DataSource,
+    catalogue: Catalogue,
+    twins: Sequence[str],
+    split: PatientSplit,
+    test: float,
+    validation: float,
+    seed: int,
+    left_out_sites: Sequence[str] = (),
+) -> dict[str, Shard]:
+    """Return a shard per twin: its own domain, or its part of a common source.
+
+    Args:
+        source: the data source
+        catalogue: samples of the source
+        twins: names of the twins
+        split: divides the patients among the twins; not used with `domains`
+        test: fraction of the patients for the test set
+        validation: fraction of each twin's patients for validation
+        seed: seed of the run
+        left_out_sites: see `split_into_shards`; not used with `domains`
+
+    Raises:
+        DataError: E304, E306
+    """
+    if isinstance(source, Domains):
+        return source.make_shards(catalogue, twins, test, validation, seed)
+    return split_into_shards(catalogue, twins, split, test, validation, seed, left_out_sites)
+
+
+def domain_of(sample: Sample) -> str:
+    """Return the name of the domain of a sample of `domains`."""
+    return sample.patient.partition(_DOMAIN_SEPARATOR)[0]
+
+
+def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int) -> Catalogue:
+    """Return the part of a source's catalogue that belongs to the domain."""
+    classes = domain.keep_classes or full.classes
+    for class_name in classes:
+        if class_name not in full.classes:
+            raise DataError(
+                "E333",
+                f"{class_name} is not a class of domain {name}",
+                where="data.domains",
+                fix=suggest_name(class_name, full.classes),
+            )
+    if len(set(classes)) < 2 or len(set(classes)) < len(classes):
+        raise DataError(
+            "E302",
+            f"domain {name} has fewer than two classes, or one class twice",
+            where="data.domains",
+            fix="list at least two different classes in keep_classes",
+        )
+    new_labels = {full.classes.index(class_name): i for i, class_name in enumerate(classes)}
+    samples = [
+        replace(sample, label=new_labels[sample.label])
+        for sample in full.samples
+        if sample.label in new_labels
+    ]
+    if domain.share != (0.0, 1.0):
+        samples = list(_select_patient_share(samples, *domain.share))
+        if len({sample.label for sample in samples}) < len(classes):
+            problem = (
+                f"the share {domain.share[0]:g} to {domain.share[1]:g} of domain {name} has no"
+                " patient of some class"
+            )
+            raise DataError(
+                "E304", problem, where=f"data.domains.{name}.share", fix="make it wider"
+            )
+    if domain.max_patients is not None:
+        samples = list(_limit_patients(samples, domain.max_patients, seed))
+    return replace(full, samples=tuple(samples), classes=tuple(classes))
+
+
+def _select_patient_share(samples: Sequence[Sample], start: float, stop: float) -> Iterator[Sample]:
+    """Return the samples of the patients from `start` to `stop`, per class and part."""
+    kept: set[str] = set()
+    for patients in _group_by_part_and_class(samples).values():
+        kept |= set(patients[round(start * len(patients)) : round(stop * len(patients))])
+    return (sample for sample in samples if sample.patient in kept)
+
+
+def _limit_patients(samples: Sequence[Sample], max_patients: int, seed: int) -> Iterator[Sample]:
+    """Return the samples of at most `max_patients` random patients per class and part."""
+    kept: set[str] = set()
+    for (part, label), patients in _group_by_part_and_class(samples).items():
+        order = make_generator(seed, "most", part, label).permutation(len(patients))[:max_patients]
+        kept |= {patients[i] for i in order}
+    return (sample for sample in samples if sample.patient in kept)
+
+
+def _group_by_part_and_class(samples: Sequence[Sample]) -> dict[tuple[str, int], list[str]]:
+    """Return (part, class) -> patients. The first image of a patient decides."""
+    groups: dict[tuple[str, int], list[str]] = defaultdict(list)
+    seen: set[str] = set()
+    for sample in samples:
+        if sample.patient not in seen:
+            groups[sample.split, sample.label].append(sample.patient)
+            seen.add(sample.patient)
+    return groups
+
+
+def _check_domains_disjoint(catalogues: Mapping[str, Catalogue]) -> None:
+    """Check that no image is in two domains, where one could train on it and the other test."""
+    owner: dict[ImageLocation, str] = {}
+    for twin, catalogue in catalogues.items():
+        if catalogue.synthetic:  # every domain has its own seed
+            continue
+        for sample in catalogue.samples:
+            if owner.setdefault(sample.location, twin) != twin:
+                problem = (
+                    f"the domains of {owner[sample.location]} and {twin} have an image in common"
+                )
+                raise DataError(
+                    "E306",
+                    problem,
+                    where="data.domains",
+                    fix="separate them by keep_classes, or by shares that do not overlap",
+                )
+
+
+def _derive_domain_seed(seed: int, name: str) -> int:
+    return derive_seed(seed, "domain", name)
+
+
+def _map_samples(function: Callable[[Sample], Sample], shard: Shard) -> Shard:
+    """Apply `function` to every sample of a shard."""
+    return Shard(
+        train=tuple(map(function, shard.train)),
+        validation=tuple(map(function, shard.validation)),
+        test=tuple(map(function, shard.test)),
+    )
+
+
+def _add_domain_prefix(name: str, sample: Sample) -> Sample:
+    return replace(sample, patient=f"{name}{_DOMAIN_SEPARATOR}{sample.patient}")
+
+
+def _strip_domain_prefix(sample: Sample) -> Sample:
+    return replace(sample, patient=sample.patient.partition(_DOMAIN_SEPARATOR)[2])

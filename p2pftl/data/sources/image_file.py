@@ -1,0 +1,212 @@
+"""Reader for one ordinary image file, as 8-bit grey."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+from PIL import Image, ImageOps
+
+from p2pftl.data.archives import open_file
+from p2pftl.data.files import resize_to_square
+from p2pftl.data.findings import NotASliceError, Reason
+from p2pftl.data.patients import hash_pixels
+from p2pftl.data.slice_geometry import Turn, fit_into_square
+from p2pftl.errors import DataError
+
+FORMATS = {
+    ".png": "PNG",
+    ".jpg": "JPEG",
+    ".jpeg": "JPEG",
+    ".bmp": "BMP",
+    ".tif": "TIFF",
+    ".tiff": "TIFF",
+    ".webp": "WEBP",
+    ".pgm": "PPM",
+}
+PIXEL_CAP = 64 * 2**20  # pixels; Pillow would allow 179 million
+FILE_CAP = 256 * 2**20  # bytes
+_GREY16_MODES = frozenset({"I", "I;16", "I;16B", "I;16L", "I;16N"})
+_OPAQUE_MODES = frozenset({"1", "L", "RGB"})
+_TRANSPARENT_MODES = frozenset({"LA", "La", "PA", "P", "RGBA", "RGBa"})
+_EXIF_ORIENTATION = 0x0112
+_EXIF_TURNS = {
+    2: Turn(flip_columns=True),
+    3: Turn(flip_rows=True, flip_columns=True),
+    4: Turn(flip_rows=True),
+    5: Turn(transpose=True),
+    6: Turn(transpose=True, flip_columns=True),
+    7: Turn(transpose=True, flip_rows=True, flip_columns=True),
+    8: Turn(transpose=True, flip_rows=True),
+}
+_TURNED = Reason("E328", "turned, as their EXIF tag says")
+_COLOURED = Reason("E328", "have colours, which become grey")
+
+
+@dataclass(frozen=True)
+class ImageFacts:
+    """What is known of an image after its pixels were read once.
+
+    Attributes:
+        fingerprint: what it shares with its copies only
+        is_square: whether it is as high as wide, to 1 %
+        deep_range: lowest and highest stored value of a 16-bit image, None for others
+        reasons: what is changed in reading it
+        size: width and height in pixels after `turn`
+        turn: what its EXIF tag asks for
+    """
+
+    fingerprint: bytes
+    is_square: bool
+    deep_range: tuple[int, int] | None
+    reasons: tuple[Reason, ...]
+    size: tuple[int, int]
+    turn: Turn
+
+
+@lru_cache(maxsize=2**18)
+def inspect_image(path: Path, where: str, stamp: tuple[int, ...]) -> ImageFacts:
+    """Check the pixels of an image. The result is kept: a comparison plans many runs on one folder.
+
+    Args:
+        path: the file
+        where: description of it, for error messages
+        stamp: see `stamp_file`
+
+    Raises:
+        DataError: E301, E307, E308, E315, E330 or E332
+    """
+    stored, reasons, turn = _decode_image(path, where)
+    deep_range = None if stored.dtype == np.uint8 else (int(stored.min()), int(stored.max()))
+    is_square = min(stored.shape) >= 0.99 * max(stored.shape)
+    size = stored.shape[1], stored.shape[0]
+    return ImageFacts(hash_pixels(stored), is_square, deep_range, tuple(reasons), size, turn)
+
+
+def read_grey_image(
+    path: Path,
+    where: str,
+    size: int,
+    deep_range: tuple[float, float] = (0, 2**16 - 1),
+    stretch: bool = True,
+) -> npt.NDArray[np.uint8]:
+    """Read one image as [size, size] uint8.
+
+    Args:
+        path: the file
+        where: description of it, for error messages
+        size: side of the result in pixels
+        deep_range: the values of a 16-bit image that become black and white
+        stretch: whether an image that is not square is stretched, or gets a black border
+
+    Raises:
+        DataError: E301, E307, E308, E315, E330 or E332
+    """
+    stored = _decode_image(path, where)[0]
+    levels = stored.astype(np.float32)
+    if stored.dtype != np.uint8:
+        black, white = deep_range
+        levels = np.clip((levels - black) * (255.0 / (white - black)), 0, 255)
+    if stretch:
+        levels = resize_to_square(levels, size)
+    else:
+        levels = fit_into_square(levels, (stored.shape[0], stored.shape[1]), size, 0)
+    return np.rint(np.clip(levels, 0, 255)).astype(np.uint8)
+
+
+def _decode_image(
+    path: Path, where: str
+) -> tuple[npt.NDArray[np.uint8 | np.int32], list[Reason], Turn]:
+    """Return the upright grey values (int32 if of 16 bits), what was changed, and the turn."""
+    stored = None
+    with _open_image(path, where) as image, suppress(Exception):
+        turn = _EXIF_TURNS.get(image.getexif().get(_EXIF_ORIENTATION, 1), Turn())
+        stored, reasons = _to_grey_values(image)
+    if stored is None:
+        fix = "export the image again, or set broken: skip"
+        raise DataError("E330", "is damaged or cut short", where=where, fix=fix)
+    if stored.min() == stored.max():
+        raise NotASliceError("E332", "every pixel has the same value", where=where, fix="remove it")
+    return stored, [_TURNED] * (turn != Turn()) + reasons, turn
+
+
+def _to_grey_values(image: Image.Image) -> tuple[npt.NDArray[np.uint8 | np.int32], list[Reason]]:
+    reasons: list[Reason] = []
+    upright = ImageOps.exif_transpose(image)
+    if upright.mode in _GREY16_MODES:
+        return np.asarray(upright).astype(np.int32), reasons
+    if upright.mode in _TRANSPARENT_MODES:
+        transparent = upright.convert("RGBA")
+        black = Image.new("RGBA", transparent.size, (0, 0, 0, 255))
+        upright = Image.alpha_composite(black, transparent).convert("RGB")
+    if upright.mode == "RGB":  # JPEG's errors give grey images a little colour
+        reasons += [_COLOURED] * bool(np.ptp(np.asarray(upright.reduce(4)), axis=2).max() > 32)
+    return np.asarray(upright.convert("L")), reasons
+
+
+@contextmanager
+def _open_image(path: Path, where: str) -> Iterator[Image.Image]:
+    """Open an image and check its format, size and mode; the pixels are not decoded yet.
+
+    Pillow's warnings are off inside the context.
+    """
+    problem: DataError | None = None
+    image: Image.Image | None = None
+    with open_file(path, where, FILE_CAP) as file, warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        try:
+            image = Image.open(file, formats=sorted(set(FORMATS.values())))
+        except Image.DecompressionBombError:
+            problem = DataError(
+                "E330",
+                f"has more than {PIXEL_CAP >> 20} million pixels",
+                where=where,
+                fix="scale it down",
+            )
+        except Exception:
+            problem = DataError(
+                "E330",
+                "is not an image of a known format",
+                where=where,
+                fix="allowed: " + ", ".join(sorted(FORMATS)),
+            )
+        if problem or image is None:
+            raise problem or DataError("E330", "cannot be opened", where=where)
+        with image:
+            _check_image(image, where)
+            yield image
+
+
+def _check_image(image: Image.Image, where: str) -> None:
+    fix = "export it as 8-bit grey, or set broken: skip"
+    width, height = image.size
+    if width * height > PIXEL_CAP:
+        raise DataError(
+            "E330",
+            f"has more than {PIXEL_CAP >> 20} million pixels",
+            where=where,
+            fix="scale it down",
+        )
+    if min(width, height) < 8:
+        problem = f"is {width} x {height} pixels; at least 8 x 8 are needed"
+        raise DataError("E330", problem, where=where, fix=fix)
+    if image.mode not in _GREY16_MODES | _OPAQUE_MODES | _TRANSPARENT_MODES:
+        raise DataError(
+            "E330",
+            f"has colour mode {image.mode}; allowed: grey (8 or 16 bit), palette, RGB, alpha",
+            where=where,
+            fix=fix,
+        )
+    animated = False
+    with suppress(Exception):
+        animated = bool(getattr(image, "is_animated", False))
+    if animated:
+        raise DataError(
+            "E330", "has more than one image", where=where, fix="store one image per file"
+        )

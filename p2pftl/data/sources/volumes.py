@@ -1,0 +1,207 @@
+"""CT volumes and masks in NIfTI and DICOM files (data source `volumes`)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from typing import Annotated, ClassVar, Literal
+
+import numpy as np
+from annotated_types import Interval
+
+from p2pftl.data.cohort import Catalogue, DataSource, Sample, Window
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.findings import Finding, make_empty_error
+from p2pftl.data.kernel_table import BuiltInKernel
+from p2pftl.data.patients import hash_samples, pseudonymize_keys
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.volumes.case_reader import find_case_files, read_case
+from p2pftl.data.volumes.cases import Case, CaseList, list_cases
+from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.grid import choose_grid, find_box, resample, shift_affine
+from p2pftl.data.volumes.volume_finder import VolumeFinder
+from p2pftl.errors import DataError, suggest_name
+
+Spacing = Annotated[float, Interval(ge=0.1, le=50)]
+MAX_STRUCTURES = 255
+
+
+@dataclass(frozen=True)
+class Volumes(DataSource):
+    """CT volumes with masks of their structures, in NIfTI or DICOM files.
+
+    All volumes are brought to one orientation and spacing, and borders that the window shows black
+    are cut off. A structure that a mask lacks was not contoured: it is unknown, not background.
+
+    Attributes:
+        path: folder with one folder per patient, which holds the volume and its masks; or a folder
+            of nnU-Net with dataset.json; or a table
+            `image,mask[,patient][,site][,split][,structures]`
+        manifest: such a table, if its files are relative to `path` and not to its own folder
+        structures: structure -> regular expression for its whole name: a region of an RTSTRUCT, a
+            segment of a DICOM SEG, the name of a mask file, or a label's name or number. Of
+            structures that overlap the last one counts. Default: the labels of nnU-Net.
+        complete: structures that were looked for in every patient: where a mask lacks one, there is
+            none
+        spacing: distance of the voxels in mm: slices, rows, columns
+        window: (centre, width) in HU
+        series: which DICOM series are used; null: all
+        kernels: name in DICOM headers -> group, for kernels that are not known or not grouped right
+        broken: refuse the data if a file is bad or a series is no volume, or skip and count it
+        assume_hu: take values for HU whose DICOM header says that their unit is unspecified
+    """
+
+    path: str
+    manifest: str | None = None
+    structures: dict[str, str] = field(default_factory=dict)
+    complete: tuple[str, ...] = ()
+    spacing: tuple[Spacing, Spacing, Spacing] = (3.0, 3.0, 3.0)
+    window: Window = (40.0, 400.0)
+    series: SeriesChoice | None = None
+    kernels: dict[str, BuiltInKernel] = field(default_factory=dict)
+    broken: Literal["refuse", "skip"] = "refuse"
+    assume_hu: bool = False
+    has_masks: ClassVar[bool] = True
+
+    @property
+    def size(self) -> int:
+        """0, as volumes have different sizes."""
+        return 0
+
+    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+        """List the volumes, and check that each has a mask.
+
+        Raises:
+            DataError: E3xx
+        """
+        require_volume_readers()
+        listing = list_cases(self.path, self.manifest)
+        structures = tuple(self._compile_patterns(listing))
+        finder = self._make_finder()
+        finder.findings += listing.findings
+        indices, volumes, fingerprints = [], [], []
+        for index, case in enumerate(listing.cases):
+            _check_names(case, structures)
+            files = find_case_files(case, finder)
+            if files and (own := finder.fingerprint_volume(files.volume)):
+                indices.append(index)
+                volumes.append(files.volume)
+                fingerprints.append(own)
+        if not volumes:
+            raise make_empty_error("volume", finder.omissions, self.path)
+        if unused := len(listing.cases) - len(volumes):
+            problem = "have no volume that is used"
+            finder.findings.append(Finding("E341", problem, unused, len(listing.cases), "cases"))
+        cases = [listing.cases[index] for index in indices]
+        keys = [case.patient for case in cases]
+        keys = finder.group_patients(volumes, fingerprints, keys, listing.names_patients)
+        finder.check_offset(volumes, self.window[0] - self.window[1] / 2)
+        samples = tuple(
+            Sample(str(case.image), index, 0, key, case.site or volume.scanner, case.split)
+            for index, case, volume, key in zip(
+                indices, cases, volumes, pseudonymize_keys(keys), strict=True
+            )
+        )
+        checksum = hash_samples(samples, map(b"".join, fingerprints))
+        return Catalogue(samples, structures, False, "HU", finder.list_notes(), checksum=checksum)
+
+    def read(  # type: ignore[override]
+        self, samples: Sequence[Sample]
+    ) -> VolumeCohort:
+        """Read volumes and masks, and resample them to `spacing`.
+
+        Raises:
+            DataError: E3xx
+        """
+        listing = list_cases(self.path, self.manifest)
+        patterns = self._compile_patterns(listing)
+        names = tuple(patterns)
+        volumes, masks = [], []
+        contoured = np.zeros((len(samples), len(names)), np.bool_)
+        for row, sample in enumerate(samples):
+            case = listing.cases[sample.index]
+            files = find_case_files(case, self._make_finder())
+            if files is None:
+                raise DataError("E341", "has lost its volume", where=case.where, fix="run again")
+            volume = read_case(files, list(patterns.values()), listing.labels)
+            contoured[row] = volume.contoured | np.isin(names, self.complete)
+            if case.structures:
+                contoured[row] &= np.isin(names, case.structures)
+            if not contoured[row].any():
+                raise DataError(
+                    "E333",
+                    "the masks have none of the structures",
+                    where=case.where,
+                    fix="check the names in data.structures, or leave this patient out",
+                )
+            box = find_box(volume.hu, volume.mask, self.window[0] - self.window[1] / 2)
+            hu, mask, affine = volume.hu[box], volume.mask[box], shift_affine(volume.affine, box)
+            grid, shape = choose_grid(affine, hu.shape, self.spacing)
+            volumes.append(resample(hu, affine, grid, shape, np.int16))
+            mask = resample(mask, affine, grid, shape, np.uint8)
+            masks.append(np.multiply(mask, np.insert(contoured[row], 0, False)[mask], out=mask))
+        return VolumeCohort(volumes, masks, contoured, self.spacing, self.window, names)
+
+    def _make_finder(self) -> VolumeFinder:
+        choice = self.series or SeriesChoice()
+        return VolumeFinder(self.broken, self.assume_hu, self.kernels, choice=choice)
+
+    def _compile_patterns(self, listing: CaseList) -> dict[str, re.Pattern[str]]:
+        """Return structure -> pattern of its names.
+
+        Raises:
+            DataError: E333 for structures that are missing, unknown, or no regular expression
+        """
+        problem, fix = "", ""
+        texts = self.structures or {name: re.escape(name) for name in listing.labels}
+        patterns = {}
+        for name, text in texts.items():
+            try:
+                patterns[name] = re.compile(text)
+            except re.error:
+                problem = f"{name}: is not a regular expression"
+                fix = "escape brackets and other signs with \\"
+        unknown = sorted(set(self.complete) - set(texts))
+        if not texts:
+            problem, fix = "no structures are named", "for example structures: {liver: (?i)liver}"
+        elif len(texts) > MAX_STRUCTURES:
+            problem, fix = f"{len(texts)} structures", f"allowed: 1..{MAX_STRUCTURES}"
+        elif unknown:
+            problem = f"complete: {unknown[0]} is not one of the structures"
+            fix = suggest_name(unknown[0], texts)
+        if problem:
+            raise DataError("E333", problem, where="data.structures", fix=fix)
+        return patterns
+
+
+def require_volume_readers() -> None:
+    """Check that the extra `volumes` is installed.
+
+    Raises:
+        DataError: E344
+    """
+    if not (find_spec("nibabel") and find_spec("highdicom")):
+        raise DataError(
+            "E344",
+            "reading volumes needs nibabel and highdicom",
+            where="data.use",
+            fix='pip install "p2pftl[volumes]"',
+        )
+
+
+def _check_names(case: Case, structures: Sequence[str]) -> None:
+    """Check that the structures which count in a case exist.
+
+    Raises:
+        DataError: E333 if one does not
+    """
+    for name in case.structures:
+        if name not in structures:
+            raise DataError(
+                "E333",
+                f"{name} is not one of the structures",
+                where=case.where,
+                fix=suggest_name(name, structures),
+            )

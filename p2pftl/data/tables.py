@@ -1,0 +1,130 @@
+"""Reader for CSV tables, also as spreadsheets save them outside English-speaking countries."""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import io
+import re
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pftl.data.files import check_regular_file, translate_os_error
+from p2pftl.data.findings import Finding
+from p2pftl.errors import DataError
+
+SIZE_CAP = 64 * 2**20  # bytes
+_DELIMITERS = ",;\t"
+_PATIENT_COLUMN = re.compile(r"(pat|patient(en|s)?|subject)[\s_-]*(id|nr|no|number|nummer)?")
+_SAVE_AGAIN = "save the table as CSV UTF-8"
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table with column names in its first line.
+
+    Attributes:
+        name: its path, for error messages
+        columns: the column names in small letters
+        lines: line number, and column -> cell, of every line after the first
+        findings: what was guessed
+        has_decimal_comma: whether 1,5 is a number; spreadsheets then put semicolons between cells
+    """
+
+    name: str
+    columns: tuple[str, ...]
+    lines: tuple[tuple[int, dict[str, str]], ...]
+    findings: tuple[Finding, ...]
+    has_decimal_comma: bool
+
+    def require_columns(self, required: Sequence[str], first_line: str) -> None:
+        """Check that the table has some columns.
+
+        Args:
+            required: their names
+            first_line: all columns, for the error message
+
+        Raises:
+            DataError: E334
+        """
+        for column in required:
+            if column not in self.columns:
+                fix = f"first line: {first_line}"
+                raise DataError("E334", f"has no column {column}", where=f"{self.name}:1", fix=fix)
+
+    def check_patient_column(self) -> tuple[Finding, ...]:
+        """Return a note for each column that seems to name the patients, and is not read."""
+        fix = "if it names the patients, rename it to patient, so that nobody is divided"
+        return tuple(
+            Finding("E306", f"the column {column} of the table is not read; {fix}")
+            for column in self.columns
+            if _PATIENT_COLUMN.fullmatch(column) and "patient" not in self.columns
+        )
+
+
+def read_table(name: str) -> Table:
+    """Read a table whose cells are separated by commas, semicolons or tabs.
+
+    It is UTF-8, UTF-16 with a byte order mark, or else taken for Windows-1252.
+
+    Raises:
+        DataError: E301, E307, E308 or E334
+    """
+    text, findings = _decode_text(_read_bytes(name), name)
+    text = re.sub(r'\A"?sep=."?[,;\t]*(?=[\r\n])', "", text)  # Excel's hint
+    first_line = re.sub(r'"[^"]*"', "", text.lstrip().partition("\n")[0])
+    delimiter = max(_DELIMITERS, key=first_line.count)
+    lines = _split_cells(text, delimiter, name)
+    columns = tuple(cell.lower() for cell in lines[0][1]) if lines else ()
+    if any(n > 1 and column for column, n in Counter(columns).items()):
+        raise DataError(
+            "E334", "has two columns of the same name", where=f"{name}:1", fix="keep one"
+        )
+    for number, cells in lines[1:]:
+        if len(cells) != len(columns):
+            raise DataError(
+                "E334",
+                f"has {len(cells)} cells, the first line has {len(columns)}",
+                where=f"{name}:{number}",
+                fix="put cells with commas or semicolons in quotes",
+            )
+    rows = tuple((number, dict(zip(columns, cells, strict=True))) for number, cells in lines[1:])
+    return Table(name, columns, rows, findings, delimiter != ",")
+
+
+def _read_bytes(name: str) -> bytes:
+    path = Path(name).expanduser()
+    if check_regular_file(path, name) > SIZE_CAP:
+        raise DataError("E334", f"is larger than {SIZE_CAP >> 20} MB", where=name)
+    try:
+        return path.read_bytes()
+    except OSError as failure:
+        problem = translate_os_error(failure, name)
+    raise problem
+
+
+def _decode_text(raw: bytes, name: str) -> tuple[str, tuple[Finding, ...]]:
+    if raw.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
+        raise DataError("E334", "is a spreadsheet, not CSV", where=name, fix=_SAVE_AGAIN)
+    has_mark = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    with suppress(UnicodeDecodeError):
+        return raw.decode("utf-16" if has_mark else "utf-8-sig"), ()
+    with suppress(UnicodeDecodeError):
+        guess = f"the table is taken for Windows-1252; if names look wrong, {_SAVE_AGAIN}"
+        return raw.decode("cp1252"), (Finding("E334", guess),)
+    raise DataError("E334", "is text of an unknown encoding", where=name, fix=_SAVE_AGAIN)
+
+
+def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[str]]]:
+    """Return number and cells of every line that is not empty."""
+    if "\0" in text:
+        raise DataError("E334", "contains NUL bytes", where=name, fix=_SAVE_AGAIN)
+    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
+    with suppress(csv.Error):
+        lines = ((reader.line_num, [cell.strip() for cell in cells]) for cells in reader)
+        return [(number, cells) for number, cells in lines if any(cells)]
+    where = f"{name}:{reader.line_num}"
+    raise DataError("E334", "is not well-formed CSV", where=where, fix="check the quotes")

@@ -1,0 +1,266 @@
+"""The volumes among a patient's files, and notes on all that is left out or changed."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from p2pftl.data.archives import explain_other_file, find_archive, stamp_file, unfold_archives
+from p2pftl.data.dicom.folder import (
+    FolderReader,
+    ListedFile,
+    ListedSlice,
+    claims_to_be_dicom,
+    group_by_series,
+    inspect_pixels,
+)
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.files import check_regular_file, list_files, translate_os_error
+from p2pftl.data.findings import Finding, NotASliceError, Reason, count_reasons, explain_omission
+from p2pftl.data.patients import identify_patients, merge_keys
+from p2pftl.data.volumes.dicom_series import (
+    FileKind,
+    find_series_fault,
+    identify_dicom_file,
+    read_series,
+)
+from p2pftl.data.volumes.grid import Affine, Array
+from p2pftl.data.volumes.nifti import get_stem, is_nifti, read_nifti_volume
+from p2pftl.errors import DataError
+
+NIFTI = "NIfTI"
+MASK_KINDS = (NIFTI, "RTSTRUCT", "SEG")
+HASHED_BYTES = 2**20
+# names of the volume in a folder where it lies beside its masks
+IMAGE_NAME = re.compile(r"(?!.*(mask|seg|label))(ct|image|volume)([^a-z].*)?", re.IGNORECASE)
+_OTHER_FILE = Reason("E319", "left out: neither CT slices nor volumes nor masks")
+_NOT_MASKED = Reason("E329", "left out: no mask refers to their series")
+_BLANK = Reason("E332", "filled: every pixel has the same value, and is shown as air")
+_COPY = Reason("E305", "have the same images as others, and count as the same patient")
+
+
+@dataclass(frozen=True)
+class VolumeFiles:
+    """Where one volume is.
+
+    Attributes:
+        where: description of it, for error messages
+        nifti: its file, None if it is a DICOM series
+        slices: the slices of that series in the order of their positions, or none
+    """
+
+    where: str
+    nifti: Path | None = field(default=None, repr=False)
+    slices: tuple[ListedSlice, ...] = ()
+
+    @property
+    def scanner(self) -> str:
+        """Acquisition group, "" if unknown."""
+        return self.slices[0].header.scanner if self.slices else ""
+
+    def read_voxels(self) -> tuple[Array, Affine]:
+        """Read the volume as int16 HU, and its affine from voxel indices to mm.
+
+        Raises:
+            DataError: E3xx
+        """
+        if self.nifti:
+            return read_nifti_volume(self.nifti, self.where)
+        series = read_series(self.slices)
+        return series.hu, series.affine
+
+
+@dataclass
+class VolumeFinder(FolderReader):
+    """Finds the volumes of one data set, and keeps count of what it has seen.
+
+    Attributes:
+        choice: which DICOM series are wanted
+        totals: number of "files" and "slices" so far
+        changes: what is changed in the slices that are used, or is in doubt
+        findings: further notes
+    """
+
+    choice: SeriesChoice = field(default_factory=SeriesChoice)
+    totals: Counter[str] = field(default_factory=Counter)
+    changes: list[Reason] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
+
+    def find_volumes(
+        self,
+        kinds: Mapping[Path, FileKind],
+        named: Path,
+        where: str,
+        masked_series: frozenset[str] = frozenset(),
+    ) -> list[VolumeFiles]:
+        """Return the NIfTI volumes and the wanted DICOM series among some files, by their headers.
+
+        Args:
+            kinds: the files, from `identify_files`
+            named: the file or folder that the user has named
+            where: description of it, for error messages
+            masked_series: UIDs of the series to which masks refer; if one is there, only they count
+
+        Raises:
+            DataError: E3xx; E341 for a series that is no volume
+        """
+        self.totals["files"] += len(kinds)
+        unclear = []  # such as a slice that is cut short: `read_headers` tells what is wrong
+        for path, kind in kinds.items():
+            if find_archive(path) and path.name.lower().endswith((".nii", ".nii.gz")):
+                error = DataError("E330", "is NIfTI in a zip file", where=where, fix="unpack it")
+                self.file_omissions.append(explain_omission(error, self.broken))
+            elif not kind.name and claims_to_be_dicom(path):
+                unclear.append(path)
+            elif kind.name not in ("CT", *MASK_KINDS):
+                self.file_omissions += explain_other_file(path, _OTHER_FILE)
+        ct = [path for path, kind in kinds.items() if kind.name == "CT"]
+        masked = [path for path in ct if kinds[path].series in masked_series] or ct
+        self.file_omissions += [_NOT_MASKED] * (len(ct) - len(masked))
+        slices = self.read_headers([ListedFile(path, where) for path in (*masked, *unclear)])
+        self.totals["slices"] += len(slices)
+        if self.broken == "skip":  # so that a series that is no volume is never picked
+            slices = [entry for series in self._sort_series(slices, where) for entry in series]
+        chosen = self._sort_series(self.choose_series(slices, self.choice), where)
+        niftis = [
+            path
+            for path, kind in kinds.items()
+            if kind.name == NIFTI and (path == named or IMAGE_NAME.fullmatch(get_stem(path)))
+        ]
+        return [
+            *(VolumeFiles(where, nifti=path) for path in niftis),
+            *(VolumeFiles(where, slices=series) for series in chosen),
+        ]
+
+    def fingerprint_volume(self, volume: VolumeFiles) -> list[bytes]:
+        """Check the pixels of a volume, and return what copies of its slices or file share.
+
+        Returns:
+            Nothing if the volume is left out.
+
+        Raises:
+            DataError: E3xx
+        """
+        if volume.nifti:
+            return [_hash_middle(volume.nifti, volume.where)]
+        fingerprints, changes = [], []
+        for entry in volume.slices:
+            path = entry.file.path
+            result = inspect_pixels(path, volume.where, stamp_file(path))[entry.header.frame]
+            if isinstance(result, NotASliceError):
+                changes.append(_BLANK)
+            elif isinstance(result, DataError):
+                self.slice_omissions += [explain_omission(result, self.broken)] * len(volume.slices)
+                return []
+            else:
+                fingerprints.append(result[0])
+                changes += (*entry.reasons, *result[1])
+        if fingerprints:
+            self.changes += changes
+        else:
+            self.slice_omissions += [Reason("E332", "left out: their series is blank")] * len(
+                changes
+            )
+        return fingerprints
+
+    def group_patients(
+        self,
+        volumes: Sequence[VolumeFiles],
+        fingerprints: Sequence[Sequence[bytes]],
+        keys: Sequence[str],
+        are_named: bool,
+    ) -> list[str]:
+        """Return `keys`, with one for the volumes that have images or a DICOM patient in common.
+
+        Args:
+            volumes: all volumes that are used
+            fingerprints: those of each volume
+            keys: patient of each volume, as its folder or the table says
+            are_named: whether the table names the patients, so that PatientID does not count
+        """
+        series = [k for k, volume in enumerate(volumes) if volume.slices and not are_named]
+        headers = [volumes[k].slices[0].header for k in series]
+        patients, guesses = identify_patients(headers, [""] * len(series))
+        links = dict(zip(series, patients, strict=True))
+        keys = merge_keys(keys, [links.get(k) for k in range(len(volumes))])
+        owners = [key for key, own in zip(keys, fingerprints, strict=True) for _ in own]
+        merged = merge_keys(owners, [link for own in fingerprints for link in own])
+        roots = dict(zip(owners, merged, strict=True))
+        copies = [_COPY for key in keys if roots.get(key, key) != key]
+        self.findings += count_reasons([*guesses, *copies], len(volumes), "volumes")
+        return [roots.get(key, key) for key in keys]
+
+    def check_offset(self, volumes: Sequence[VolumeFiles], black: float) -> None:
+        """Note if the first NIfTI volume seems to hold HU + 1024, and the window expects HU.
+
+        Args:
+            volumes: all volumes that are used
+            black: the value that the window shows black
+        """
+        first = next((volume for volume in volumes if volume.nifti), None)
+        if black < 0 and first and first.nifti:
+            voxels, _ = read_nifti_volume(first.nifti, first.where)
+            if voxels.min() >= 0:
+                problem = "the first NIfTI volume has no value below 0, so no air"
+                fix = "if it holds HU + 1024, add 1024 to the centre of data.window"
+                self.findings.append(Finding("E325", f"{problem}; {fix}"))
+
+    def list_notes(self) -> tuple[str, ...]:
+        """Return all that was left out, changed, guessed or is in doubt."""
+        findings = (
+            *count_reasons(self.file_omissions, self.totals["files"], "files"),
+            *count_reasons([*self.slice_omissions, *self.changes], self.totals["slices"], "slices"),
+            *self.findings,
+        )
+        return tuple(map(str, findings))
+
+    def _sort_series(
+        self, slices: Sequence[ListedSlice], where: str
+    ) -> list[tuple[ListedSlice, ...]]:
+        """Return the series that are volumes, each in the order of its positions."""
+        volumes = []
+        for group in group_by_series(slices):
+            unique = {
+                (s.header.instance or id(s), s.header.frame, s.header.corner): s for s in group
+            }
+            copies = [Reason("E305", "left out: copies of other slices")] * (
+                len(group) - len(unique)
+            )
+            self.slice_omissions += copies
+            ordered = tuple(sorted(unique.values(), key=lambda s: s.header.position or 0.0))
+            if fault := find_series_fault([entry.header for entry in ordered]):
+                fix = "remove that series, choose another by data.series, or set broken: skip"
+                error = DataError("E341", fault, where=where, fix=fix)
+                self.slice_omissions += [explain_omission(error, self.broken)] * len(ordered)
+            else:
+                volumes.append(ordered)
+        return volumes
+
+
+def identify_files(path: Path, where: str) -> dict[Path, FileKind]:
+    """Return the kind of a file, or of all files in a folder or zip file.
+
+    Raises:
+        DataError: E301, E307, E308
+    """
+    if not path.is_dir() and not find_archive(path):
+        check_regular_file(path, where)
+    return {
+        file: FileKind(NIFTI) if is_nifti(file) else identify_dicom_file(file)
+        for file in unfold_archives(list_files(path, where) if path.is_dir() else [path])
+    }
+
+
+def _hash_middle(path: Path, where: str) -> bytes:
+    """Return what copies of a file have in common; reading all of it would make `plan` slow."""
+    try:
+        with path.open("rb") as file:
+            file.seek(max(0, (path.stat().st_size - HASHED_BYTES) // 2))
+            return hashlib.sha256(file.read(HASHED_BYTES)).digest()
+    except OSError as failure:
+        problem = translate_os_error(failure, where)
+    raise problem  # outside `except`, so that no file name is chained to it

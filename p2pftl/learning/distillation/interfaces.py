@@ -1,0 +1,115 @@
+"""Interfaces of the distillation policies, and their input. Imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+
+from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.interfaces import Batch, Teacher
+from p2pftl.learning.transfer import TrainingPlan
+from p2pftl.params import ParameterLayout, Vector
+
+if TYPE_CHECKING:
+    from p2pftl.learning.config import Recipe
+    from p2pftl.learning.feature_cache import CachedFeatures
+    from p2pftl.learning.interfaces import DistillationLoss
+    from p2pftl.learning.networks.flat_module import FlatModule
+    from p2pftl.learning.training_loop import Objective
+
+
+@dataclass(frozen=True)
+class Student:
+    """The model that learns, and its data.
+
+    Attributes:
+        model: network for the twin's model; holds no values yet
+        peer_model: second network, for another model
+        vector: parameters of the twin's model
+        cohort: training data
+        recipe: optimizer, batches and augmentation
+        key: seed, twin and round
+        features: cache for the output of frozen layers of `model`, None for no cache
+    """
+
+    model: FlatModule
+    peer_model: FlatModule
+    vector: Vector
+    cohort: Any
+    recipe: Recipe
+    key: tuple[int, str, int]
+    features: CachedFeatures | None = None
+
+    def make_objective(self, network: FlatModule) -> Objective:
+        """Return the batches and the loss of the task, computed with one of the two networks."""
+        from p2pftl.learning.networks.models import Model
+        from p2pftl.learning.training import ClassificationObjective
+
+        assert isinstance(network, Model)
+        features = self.features if network is self.model else None
+        return ClassificationObjective(network, self.cohort, self.recipe, self.key, features)
+
+    def iterate_samples(self) -> Iterator[Batch]:
+        """Yield all training data in order, without augmentation."""
+        import torch
+
+        for rows in self.cohort.split_for_inference():
+            images, labels = self.cohort.images(rows), self.cohort.labels[rows]
+            yield Batch(torch.from_numpy(images), torch.from_numpy(labels))
+
+
+class DistillationPolicy(Protocol):
+    """Defines how a twin learns from its teachers' models (entry point `p2pftl.knowledge`)."""
+
+    def relative_cost(self, teachers: int) -> float:
+        """Return the computing time of a fit with `teachers` teachers, relative to one without.
+
+        A forward pass is a third of a training step, a backward pass two thirds.
+        """
+        ...
+
+    def build_loss(self, student: Student, teachers: Sequence[Teacher]) -> DistillationLoss:
+        """Return the loss of the next fit; call its `close` after the fit.
+
+        Args:
+            student: the model that learns, and its data
+            teachers: at least one, sorted by name
+        """
+        ...
+
+
+@runtime_checkable
+class ParameterExtension(Protocol):
+    """A knowledge policy with parameters of its own, behind those of the model in a twin's vector.
+
+    Such a policy has its own task.
+    """
+
+    def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
+        """Return the layout of its parameters, with positions counted from the end of the model.
+
+        Args:
+            spec: the model
+            layout: layout of the model
+        """
+        ...
+
+    def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
+        """Return the training plan of a round, with the policy's parameters added.
+
+        Args:
+            plan: training plan for the model alone
+            layout: layout of the model and the policy's parameters
+            round: number of the round
+        """
+        ...
+
+    def equivalent_samples(self, seen: int, held: int) -> int:
+        """Return the cost of a fit, as a number of images in a fit without this policy.
+
+        Args:
+            seen: images that the fit sees, repeats counted
+            held: training images of the twin
+        """
+        ...

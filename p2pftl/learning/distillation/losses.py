@@ -1,0 +1,437 @@
+"""Losses for learning from other models: a peer that learns too, or teachers that do not change."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import median
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cosine_similarity, kl_div, log_softmax
+
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
+from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
+from p2pftl.learning.interfaces import Batch, DistillationLoss, FitDiverged, Teacher
+from p2pftl.learning.metrics import iterate_logits
+from p2pftl.learning.networks.deep_supervision import get_answer
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.models import Model
+from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
+from p2pftl.learning.training_loop import TrainingResult, clip_gradient, fit_network
+from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
+from p2pftl.params import ParameterLayout, Vector
+
+PROBABILITY_MARGIN = 1e-7  # of probabilities to 0 and 1, as in GCML's code
+
+
+def compute_kl_loss(teacher: Tensor, student: Tensor, temperature: float = 1.0) -> Tensor:
+    """Return T^2 KL(softmax(teacher / T) || softmax(student / T)), mean over images or voxels.
+
+    No gradient flows to the teacher (Hinton 2015).
+
+    Args:
+        teacher: logits [B, classes, ...]
+        student: logits [B, classes, ...]
+        temperature: T
+    """
+    if student.dim() > 2:
+        teacher, student = flatten_logits(teacher), flatten_logits(student)
+    student_log = log_softmax(student / temperature, dim=1)
+    teacher_log = log_softmax(teacher.detach() / temperature, dim=1)
+    return kl_div(student_log, teacher_log, reduction="batchmean", log_target=True) * temperature**2
+
+
+def compute_contrastive_loss(teacher: Tensor, student: Tensor, possible: Tensor) -> Tensor:
+    """Return GCML's loss: approach the teacher where it is right, and leave it where it is wrong.
+
+    See Chen, Yuan 2025 and their code (regional loss). Each class k has two outcomes, with the
+    probabilities p of the teacher and q of the student. The loss is the mean over the classes of
+
+        sum(r s KL(p || q)) / (sum(r) + 1)
+
+    over all images or voxels: s is 1 where the teacher is right (p > 1/2 for the true class, else p
+    <= 1/2) and -1 where it is wrong; r = y + q without gradient, with y = 1 for the true class and
+    0 for others. New here: where the truth is unknown, s is 1 and y is p.
+
+    Args:
+        teacher: logits [B, classes, ...]
+        student: logits [B, classes, ...]
+        possible: which classes may be the true ones, bool of the same shape
+    """
+    p, q = (
+        logits.softmax(1).clamp(PROBABILITY_MARGIN, 1 - PROBABILITY_MARGIN)
+        for logits in (teacher.detach(), student)
+    )
+    divergence = p * (p / q).log() + (1 - p) * ((1 - p) / (1 - q)).log()
+    unknown = possible & (possible.sum(1, keepdim=True) > 1)
+    sign = torch.where((p > 0.5) == possible, 1.0, -1.0).masked_fill(unknown, 1.0)
+    region = torch.where(unknown, p, possible.to(p)) + q.detach()
+    places = (0, *range(2, student.dim()))
+    sums = (region * sign * divergence).sum(places)
+    return (sums / (region.sum(places) + 1)).mean()
+
+
+def flatten_logits(logits: Tensor) -> Tensor:
+    """Return logits [B, classes, ...] with one row for each image or voxel, [N, classes]."""
+    return logits.movedim(1, -1).flatten(0, -2)
+
+
+def fit_with_teachers(
+    student: Student,
+    teachers: Sequence[Teacher],
+    knowledge: DistillationPolicy,
+    plan: TrainingPlan,
+    transfer: Transfer,
+    optimizer_state: FlatOptimizerState | None = None,
+) -> TrainingResult:
+    """Fit the student's model, and learn from its teachers as `knowledge` says.
+
+    The optimizer state is not kept if the fit returns another model than the student's.
+
+    Raises:
+        FitDiverged: E340 if the loss or the returned model is not finite
+        DataError: E304 if there are no training data
+    """
+    distillation = knowledge.build_loss(student, teachers)
+    return fit_with_distillation(student, distillation, plan, transfer, optimizer_state)
+
+
+def fit_with_distillation(
+    student: Student,
+    distillation: DistillationLoss,
+    plan: TrainingPlan,
+    transfer: Transfer,
+    optimizer_state: FlatOptimizerState | None = None,
+) -> TrainingResult:
+    """Fit the student's model with the given distillation loss, and close the loss."""
+    try:
+        result = fit_network(
+            student.model,
+            distillation.start,
+            student.make_objective(student.model),
+            student.recipe,
+            plan,
+            transfer,
+            student.key,
+            optimizer_state,
+            distillation,
+        )
+        vector = distillation.final_vector(result.vector)
+    finally:
+        distillation.close()
+    if not np.isfinite(vector).all():
+        _, twin, round = student.key
+        raise FitDiverged(
+            "E340",
+            f"{twin}, round {round}: the peer model diverged",
+            fix="lower the learning rate",
+        )
+    optimizer_state = result.optimizer_state if vector is result.vector else None
+    return replace(result, vector=vector, optimizer_state=optimizer_state)
+
+
+class NoDistillation:
+    """Changes no loss; the fit only starts from other parameters."""
+
+    def __init__(self, start: Vector) -> None:
+        self.start = start
+
+    def common_depth(self, frozen: int) -> int:
+        return frozen
+
+    def begin_phase(self, phase: Phase) -> None:
+        pass
+
+    def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
+        return loss
+
+    def final_vector(self, vector: Vector) -> Vector:
+        return vector
+
+    def close(self) -> None:
+        pass
+
+
+class LinearCorrection(NoDistillation):
+    """Adds a constant to the gradient: the loss grows by its dot product with the parameters."""
+
+    def __init__(self, model: FlatModule, start: Vector, gradient: Vector) -> None:
+        """Prepare the loss for one fit.
+
+        Args:
+            model: the twin's network
+            start: parameters that the fit starts with
+            gradient: what is added to the gradient, as long as the model
+        """
+        super().__init__(start)
+        self.model = model
+        self.gradients = model.named_views(torch.from_numpy(gradient).to(model.device))
+
+    def begin_phase(self, phase: Phase) -> None:
+        self.trained = [name for name in phase.trained if name in self.model.parameters]
+
+    def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
+        for name in self.trained:
+            loss = loss + (self.gradients[name] * self.model.parameters[name]).sum()
+        return loss
+
+
+class PeerModel:
+    """A second model that is trained on the same batches; each learns from the other's predictions.
+
+    Deep mutual learning. A peer with another architecture is always trained as a whole.
+    """
+
+    def __init__(
+        self,
+        student: Student,
+        vector: Vector,
+        kl_weights: tuple[float, float],
+        *,
+        keep_peer: bool,
+        ce_weights: tuple[float, float] = (1.0, 1.0),
+        train_peer: bool = True,
+    ) -> None:
+        """Load the peer model.
+
+        Args:
+            student: the twin's model and data
+            vector: parameters of the peer
+            kl_weights: weight of the KL term in the twin's loss, and in that of the peer
+            keep_peer: whether the peer becomes the twin's model after the fit
+            ce_weights: weight of the task's loss in the twin's loss, and in that of the peer
+            train_peer: whether the peer learns too
+        """
+        self.start, self.vector = student.vector, vector
+        self.recipe, self.network, self.cohort = student.recipe, student.peer_model, student.cohort
+        self.objective = student.make_objective(self.network)
+        self.other_architecture = student.peer_model.layout.digest != student.model.layout.digest
+        self.kl_weights, self.ce_weights, self.keep_peer = kl_weights, ce_weights, keep_peer
+        self.train_peer = train_peer
+        self.network.load(vector)
+
+    def common_depth(self, frozen: int) -> int:
+        return count_equal_groups(self.network.layout, frozen, [self.start, self.vector])
+
+    def begin_phase(self, phase: Phase) -> None:
+        if not self.train_peer:
+            phase = Phase(())
+        elif self.other_architecture:
+            phase = Phase(self.network.layout.names)
+        self.optimizer = PhaseOptimizer(self.network, phase, self.recipe)
+        self.network.set_trainable(phase.trained)
+        self.objective.begin_phase(phase, 0)
+
+    def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
+        peer_outputs = self.objective.compute_outputs(batch)
+        if self.train_peer:
+            self._train_peer(peer_outputs, logits, batch)
+        kl_loss = self.compare(get_answer(peer_outputs), logits, batch)
+        return self.ce_weights[0] * loss + self.kl_weights[0] * kl_loss
+
+    def compare(self, teacher: Tensor, student: Tensor, batch: Batch) -> Tensor:
+        """Return how far the student's predictions are from the teacher's."""
+        return compute_kl_loss(teacher, student)
+
+    def final_vector(self, vector: Vector) -> Vector:
+        return self.peer_vector if self.keep_peer else vector
+
+    @property
+    def peer_vector(self) -> Vector:
+        """Parameters of the peer model."""
+        return self.network.to_vector()
+
+    def close(self) -> None:
+        self.network.freeze()
+
+    def _train_peer(self, peer_outputs: Tensor, logits: Tensor, batch: Batch) -> None:
+        gradient, objective = self.network.grad, self.objective
+        gradient.zero_()
+        peer_ce = objective.compute_loss(peer_outputs, batch.targets)
+        peer_kl = self.compare(logits, get_answer(peer_outputs), batch)
+        peer_loss = self.ce_weights[1] * peer_ce + self.kl_weights[1] * peer_kl
+        peer_loss.backward()  # type: ignore[no-untyped-call]
+        if objective.max_gradient_norm < math.inf:
+            clip_gradient(gradient, objective.max_gradient_norm)
+        self.optimizer.step()
+
+
+class ContrastivePeerModel(PeerModel):
+    """A peer model that is followed where it is right, and contradicted where it is wrong."""
+
+    def compare(self, teacher: Tensor, student: Tensor, batch: Batch) -> Tensor:
+        possible = self.objective.mark_possible_classes(student, batch.targets)
+        return compute_contrastive_loss(teacher, student, possible)
+
+
+class TeacherEnsemble:
+    """Teachers whose predictions the student learns from; they do not change.
+
+    One network holds them in turn.
+    """
+
+    def __init__(
+        self,
+        student: Student,
+        teachers: Sequence[Teacher],
+        weight: float,
+        temperature: float,
+        features: float,
+        *,
+        average_logits: bool,
+    ) -> None:
+        """Prepare the loss for one fit.
+
+        Args:
+            student: the twin's model and data
+            teachers: their models and mixing weights
+            weight: weight of the KL term
+            temperature: temperature of the KL term
+            features: weight of the cosine distance between embeddings
+            average_logits: whether to average the teachers' logits; else the KL terms
+        """
+        self.start, self.network = student.vector, student.peer_model
+        self.objective = student.make_objective(self.network)
+        total = sum(teacher.weight for teacher in teachers)
+        self.vectors = [teacher.vector for teacher in teachers]
+        self.teacher_weights = [
+            teacher.weight / total if total > 0 else 1 / len(teachers) for teacher in teachers
+        ]
+        self.weight, self.temperature, self.features = weight, temperature, features
+        self.average_logits = average_logits
+        self.student_hook, self.teacher_hook = (
+            EmbeddingHook(model) if features else None
+            for model in (student.model, student.peer_model)
+        )
+
+    def common_depth(self, frozen: int) -> int:
+        return count_equal_groups(self.network.layout, frozen, [self.start, *self.vectors])
+
+    def begin_phase(self, phase: Phase) -> None:
+        self.network.freeze()
+        self.objective.begin_phase(Phase(()), 0)
+
+    def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
+        teacher_logits, feature_loss = [], torch.zeros((), device=logits.device)
+        for vector, weight in zip(self.vectors, self.teacher_weights, strict=True):
+            self.network.load(vector)
+            with torch.no_grad():
+                teacher_logits.append(self.objective.compute_outputs(batch))
+            if self.student_hook is not None and self.teacher_hook is not None:
+                similarity = cosine_similarity(
+                    self.student_hook.embeddings, self.teacher_hook.embeddings
+                )
+                feature_loss = feature_loss + weight * (1 - similarity).mean()
+        weighted = list(zip(self.teacher_weights, teacher_logits, strict=True))
+        if self.average_logits:
+            mean = torch.stack([weight * teacher for weight, teacher in weighted]).sum(0)
+            kl_loss = compute_kl_loss(mean, logits, self.temperature)
+        else:
+            kl_losses = [
+                weight * compute_kl_loss(teacher, logits, self.temperature)
+                for weight, teacher in weighted
+            ]
+            kl_loss = torch.stack(kl_losses).sum()
+        return loss + self.weight * kl_loss + self.features * feature_loss
+
+    def final_vector(self, vector: Vector) -> Vector:
+        return vector
+
+    def close(self) -> None:
+        for hook in (self.student_hook, self.teacher_hook):
+            if hook is not None:
+                hook.close()
+
+
+class EmbeddingHook:
+    """Records the embeddings in a model: the input of its last layer with weights.
+
+    An input [B, C, H, W] is averaged over its pixels.
+
+    Attributes:
+        embeddings: embeddings [B, width] of the last forward pass
+    """
+
+    def __init__(self, model: FlatModule) -> None:
+        with_weights = [
+            layer
+            for layer in model.leaf_modules(model.layout.depth - 1)
+            if any(True for _ in layer.parameters(recurse=False))
+        ]
+        self._handle = with_weights[-1].register_forward_pre_hook(self._record)
+        self.embeddings = torch.empty(0)
+
+    def close(self) -> None:
+        self._handle.remove()
+
+    def _record(self, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        (values,) = inputs
+        self.embeddings = values.flatten(2).mean(2) if values.dim() == 4 else values
+
+
+def compute_embeddings(
+    model: Model,
+    vector: Vector,
+    cohort: Cohort,
+    features: CachedFeatures | None = None,
+    depth: int = 0,
+) -> npt.NDArray[np.float64]:
+    """Return the embeddings [images, width] of a cohort.
+
+    Args:
+        model: network to compute with; its parameters are overwritten
+        vector: parameters of the model
+        cohort: the images
+        features: cache for the output of frozen layers; it does not change the result
+        depth: number of frozen layer groups
+    """
+    hook = EmbeddingHook(model)
+    try:
+        batches = iterate_logits(model, vector, FeatureRequest(cohort, depth), features)
+        parts = [hook.embeddings.cpu().numpy().astype(np.float64) for _ in batches]
+    finally:
+        hook.close()
+    return np.concatenate(parts)
+
+
+def compute_similarity_weights(student: Student, vectors: Sequence[Vector]) -> list[float]:
+    """Return a weight for each of `vectors`, by how similar its logits are to those of the first.
+
+    The weights sum to 1; see `policies.Similar`.
+    """
+    logits = [_compute_cohort_logits(student, vector) for vector in vectors]
+    sorted_own = np.sort(logits[0], axis=0)
+    distances = [float(np.abs(np.sort(other, axis=0) - sorted_own).mean()) for other in logits]
+    temperature = max(1e-6, median(distances[1:])) if len(distances) > 1 else 1.0
+    raw = np.exp(-np.array(distances) / temperature)
+    return [float(weight) for weight in raw / raw.sum()]
+
+
+def count_equal_groups(layout: ParameterLayout, frozen: int, vectors: Sequence[Vector]) -> int:
+    """Return how many of the first `frozen` layer groups are equal bit for bit in all `vectors`."""
+    first, *others = vectors
+    for group in range(frozen):
+        for start, stop in layout.ranges(layout.names_in_groups(group, group)):
+            own = first[start:stop].view(np.uint32)
+            if not all(np.array_equal(own, other[start:stop].view(np.uint32)) for other in others):
+                return group
+    return frozen
+
+
+@torch.no_grad()
+def _compute_cohort_logits(student: Student, vector: Vector) -> npt.NDArray[np.float32]:
+    """Return the logits for the student's data, [images or voxels, classes]."""
+    student.model.load(vector)
+    student.model.freeze()
+    objective = student.make_objective(student.model)
+    objective.begin_phase(Phase(()), 0)
+    parts = [
+        flatten_logits(objective.compute_outputs(batch)).cpu()
+        for batch in student.iterate_samples()
+    ]
+    return torch.cat(parts).numpy()

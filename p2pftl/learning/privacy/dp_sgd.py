@@ -1,0 +1,284 @@
+"""DP-SGD for any task (Abadi et al. 2016; ALGORITHMS.md section 11).
+
+In each step every unit, a patient or an image, is in the batch with the same probability,
+independently of the others. The network sees each unit alone, so no layer and no loss can mix two.
+The gradient of each is clipped, normal noise is added to their sum, and the result is divided by
+the expected number of units. An empty batch is noise alone.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor, nn
+
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.batching import iterate_batches
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.interfaces import Batch, FitDiverged
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
+from p2pftl.learning.privacy.settings import GaussianMechanism
+from p2pftl.learning.training_loop import (
+    FitKey,
+    FlatNetwork,
+    Objective,
+    TrainingResult,
+    count_frozen_groups,
+    use_own_random_state,
+)
+from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
+from p2pftl.params import Vector, gather_ranges
+from p2pftl.rng import make_generator
+
+MAX_STACKED_VALUES = 2**22  # elements of all gradients that vmap computes at once
+Unit = Sequence[int]
+
+
+class NoiseSource:
+    """Random numbers for batches and noise.
+
+    Args:
+        key: seed and names that they depend on; None: every byte is from the operating system
+    """
+
+    def __init__(self, key: tuple[int, str, int] | None) -> None:
+        self._read = os.urandom if key is None else make_generator(key[0], "dp", *key[1:]).bytes
+
+    def draw_integers(self, count: int) -> npt.NDArray[np.uint64]:
+        """Return [count] integers below 2^52."""
+        return np.frombuffer(self._read(8 * count), "<u8") >> np.uint64(12)
+
+    def draw_uniform(self, count: int) -> npt.NDArray[np.float64]:
+        """Return [count] numbers above 0 and below 1."""
+        return (self.draw_integers(count).astype(np.float64) + 0.5) / 2.0**52
+
+    def draw_normal(self, count: int) -> Tensor:
+        """Return [count] standard normal numbers, float64."""
+        normal: Tensor = torch.special.ndtri(torch.from_numpy(self.draw_uniform(count)))
+        return normal
+
+
+def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
+    """Return the sum, float64, of gradients [units, n], each scaled to a length of at most `clip`.
+
+    One that is not finite counts as 0: if it ended the fit, that would betray its unit.
+    """
+    gradients = gradients.double()
+    norms = torch.linalg.vector_norm(gradients, dim=1)
+    factors = torch.where(norms.isfinite(), (clip / norms).clamp(max=1.0), 0.0)
+    return factors @ gradients.nan_to_num(0.0, 0.0, 0.0)
+
+
+@dataclass
+class PrivateFit:
+    """One fit by DP-SGD. Norm statistics stay as they are, because no noise covers them.
+
+    Attributes:
+        network: network to compute with; its parameters are overwritten
+        objective: batches and loss of the task
+        recipe: optimizer and number of steps
+        transfer: policy that may add a term to the loss
+        key: seed, twin and round
+        mechanism: units, sampling rate, clip and noise
+        source: random numbers, which no other fit may use
+    """
+
+    network: FlatNetwork
+    objective: Objective
+    recipe: Recipe
+    transfer: Transfer
+    key: FitKey
+    mechanism: GaussianMechanism
+    source: NoiseSource
+    _loss: float = field(default=0.0, init=False)
+    _samples: int = field(default=0, init=False)
+    _steps: int = field(default=0, init=False)
+    _epochs: int = field(default=0, init=False)
+
+    def run(
+        self, start: Vector, plan: TrainingPlan, optimizer_state: FlatOptimizerState | None = None
+    ) -> TrainingResult:
+        """Fit the network from `start`; the arguments are those of `fit_network`.
+
+        Raises:
+            FitDiverged: E340 if the parameters are not finite
+            ScenarioError: E167 if the network changed values that no noise covers
+        """
+        network, keeps_state = self.network, not self.recipe.reset_optimizer
+        network.load(start)
+        phases = [
+            replace(phase, trained=tuple(n for n in phase.trained if n in network.parameters))
+            for phase in plan.phases
+        ]
+        anchor = {n: network.parameters[n].detach().clone() for p in phases for n in p.trained}
+        state = optimizer_state if optimizer_state and keeps_state else {}
+        try:
+            with use_own_random_state(network.device, int(self.source.draw_integers(1)[0])):
+                for phase in phases:
+                    state = self._run_phase(phase, anchor, state)
+        finally:
+            network.set_trainable(())
+        vector = network.to_vector()
+        trained = tuple(name for name in network.layout.names if name in anchor)
+        self._check_vector(vector, start, trained)
+        loss = self._loss / max(self._samples, 1)
+        return TrainingResult(
+            vector, loss, self._samples, self._steps, trained, state if keeps_state else None
+        )
+
+    def _run_phase(
+        self, phase: Phase, anchor: dict[str, Tensor], state: FlatOptimizerState
+    ) -> FlatOptimizerState:
+        network, objective, mechanism = self.network, self.objective, self.mechanism
+        optimizer = PhaseOptimizer(network, phase, self.recipe, state)
+        network.set_trainable(phase.trained)
+        objective.begin_phase(phase, count_frozen_groups(network.layout, phase.trained))
+        parameters = {name: network.parameters[name] for name in phase.trained}
+        gradients = UnitGradients(network, objective, parameters, self.recipe.batch, self.source)
+        clip, rate, units = mechanism.privacy.clip, mechanism.sampling_rate, mechanism.units
+        for epoch, rows in iterate_batches(len(objective), self.recipe, phase):
+            if rows.start == 0:
+                objective.begin_epoch(self._epochs + epoch)
+            chosen = [units[k] for k in np.flatnonzero(self.source.draw_uniform(len(units)) < rate)]
+            total = self.source.draw_normal(gradients.size).to(network.device)
+            total *= mechanism.noise * clip
+            for stack, loss in gradients.iterate(chosen):
+                total += sum_clipped_gradients(stack, clip)
+                self._loss += loss
+            self._set_gradient(total / (rate * len(units)), parameters, anchor)
+            optimizer.step()
+            self._samples += sum(map(len, chosen))
+            self._steps += 1
+        self._epochs += epoch + 1
+        return optimizer.collect_state()
+
+    def _set_gradient(
+        self, gradient: Tensor, parameters: dict[str, nn.Parameter], anchor: dict[str, Tensor]
+    ) -> None:
+        """Give the network the noisy gradient, and that of the transfer policy's term."""
+        values = torch.cat([parameter.flatten() for parameter in parameters.values()])
+        surrogate = values @ gradient.to(values)  # a task loss that has exactly this gradient
+        self.network.grad.zero_()
+        loss = self.transfer.loss(surrogate, parameters, {n: anchor[n] for n in parameters})
+        loss.backward()  # type: ignore[no-untyped-call]
+
+    def _check_vector(self, vector: Vector, start: Vector, trained: Sequence[str]) -> None:
+        (_, twin, round), layout, rate = self.key, self.network.layout, self.recipe.lr
+        fixed = layout.ranges(set(layout.names) - set(trained))
+        if gather_ranges(vector, fixed).tobytes() != gather_ranges(start, fixed).tobytes():
+            raise ScenarioError(
+                "E167",
+                "the network changes a buffer even in evaluation mode, and no noise covers that",
+                where="privacy",
+                fix="let it change buffers only `if self.training`",
+            )
+        if not np.isfinite(vector).all():
+            problem = f"{twin}, round {round}: the weights are not finite at learning rate {rate:g}"
+            raise FitDiverged("E340", problem, fix=f"lower it, for example to {rate / 10:g}")
+
+
+class UnitGradients:
+    """Computes the gradient of the mean loss of each unit.
+
+    Args:
+        network: the network, ready for the phase
+        objective: batches and loss of the task, ready for the phase
+        parameters: the trained parameters by name
+        batch: most images that the network sees at once
+        source: random numbers for the augmentation
+
+    Attributes:
+        size: number of trained elements
+        uses_vmap: whether units are computed together; ends when a task cannot be
+    """
+
+    def __init__(
+        self,
+        network: FlatNetwork,
+        objective: Objective,
+        parameters: dict[str, nn.Parameter],
+        batch: int,
+        source: NoiseSource,
+    ) -> None:
+        self._network, self._objective, self._parameters = network, objective, parameters
+        self._batch, self._source = batch, source
+        self.size = sum(parameter.numel() for parameter in parameters.values())
+        self.uses_vmap = isinstance(network, FlatModule)
+
+    def iterate(self, units: Sequence[Unit]) -> Iterator[tuple[Tensor, float]]:
+        """Yield gradients [k, size] of some of the units, and the sum of their images' losses."""
+        by_size: defaultdict[int, list[Unit]] = defaultdict(list)
+        for unit in units:
+            by_size[len(unit)].append(unit)
+        for images, alike in by_size.items():
+            count = max(1, min(self._batch // images, MAX_STACKED_VALUES // self.size))
+            for first in range(0, len(alike), count):
+                group = alike[first : first + count]
+                stacked = self._try_vmap(group) if self.uses_vmap and len(group) > 1 else None
+                yield from [stacked] if stacked else map(self._compute_alone, group)
+
+    def _make_batch(self, rows: Unit) -> Batch:
+        # The number of the step would let the augmentation of one unit depend on the others.
+        return self._objective.make_batch(np.array(rows), int(self._source.draw_integers(1)[0]))
+
+    def _compute_loss(self, batch: Batch) -> Tensor:
+        return self._objective.compute_loss(self._objective.compute_outputs(batch), batch.targets)
+
+    def _compute_alone(self, unit: Unit) -> tuple[Tensor, float]:
+        parameters = list(self._parameters.values())
+        gradient, total = torch.zeros(self.size, device=self._network.device), 0.0
+        for part in np.array_split(unit, math.ceil(len(unit) / self._batch)):
+            loss = self._compute_loss(self._make_batch(part.tolist())) * len(part)
+            total += float(loss.detach())
+            if loss.requires_grad:
+                parts = torch.autograd.grad(loss, parameters, materialize_grads=True)
+                gradient += torch.cat([part.flatten() for part in parts])
+        return gradient[None] / len(unit), total
+
+    def _try_vmap(self, units: Sequence[Unit]) -> tuple[Tensor, float] | None:
+        """Compute units with as many images each at once; None if the task does not allow it."""
+        assert isinstance(self._network, FlatModule)
+        batches = [self._make_batch(unit) for unit in units]
+        module = _LossModule(self._network.module, self._compute_loss)
+
+        def compute_loss(values: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
+            batch = Batch(inputs, targets, batches[0].depth)
+            loss: Tensor = torch.func.functional_call(module, values, (batch,))
+            return loss
+
+        values = {f"network.{name}": value.detach() for name, value in self._parameters.items()}
+        try:
+            gradients, losses = torch.func.vmap(
+                torch.func.grad_and_value(compute_loss), (None, 0, 0), randomness="different"
+            )(
+                values,
+                torch.stack([batch.inputs for batch in batches]),
+                torch.stack([batch.targets for batch in batches]),
+            )
+            # A network that keeps parameters elsewhere than in its modules used the originals.
+            self.uses_vmap = not losses.requires_grad
+        except Exception:  # an error of the task itself comes again, unit by unit
+            self.uses_vmap = False
+        if not self.uses_vmap:
+            return None
+        stack = torch.cat([gradient.flatten(1) for gradient in gradients.values()], 1)
+        return stack, float(losses.sum()) * len(units[0])
+
+
+class _LossModule(nn.Module):
+    """The loss of a task as a module, whose parameters `functional_call` can replace."""
+
+    def __init__(self, network: nn.Module, compute_loss: Callable[[Batch], Tensor]) -> None:
+        super().__init__()
+        self.network, self.compute_loss = network, compute_loss
+
+    def forward(self, batch: Batch) -> Tensor:
+        return self.compute_loss(batch)

@@ -1,0 +1,92 @@
+"""Settings of differential privacy, and what follows from them for one twin. Imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from annotated_types import Gt, Interval, Le, Lt
+
+from p2pftl.data.cohort import Sample
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.batching import iterate_batches
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.privacy.accounting import MAX_NOISE, MIN_NOISE, compute_epsilon
+from p2pftl.learning.transfer import TrainingPlan
+
+PrivacyUnit = Literal["patient", "image"]
+UnitRows = tuple[tuple[int, ...], ...]
+"""The rows of a cohort that belong to each patient, or to each image."""
+
+
+@dataclass(frozen=True)
+class Privacy:
+    """Differential privacy for the training data of each twin, by DP-SGD (docs/privacy.md).
+
+    Attributes:
+        epsilon: most that a twin may spend in the whole run; it stops training before it would
+            spend more. null for no limit
+        noise: standard deviation of the noise, relative to `clip`; null to find for each twin the
+            least with which all rounds spend `epsilon`
+        delta: probability that the guarantee fails; below 1 / (units of a twin)
+        clip: largest length of the gradient of one unit
+        unit: what is protected: a "patient" with all images, or a single "image" (or volume)
+        randomness: source of noise and batches: the "seed", so that a simulation can be repeated,
+            or the operating "system", which real patients need
+    """
+
+    epsilon: Annotated[float, Gt(0), Le(1e6)] | None = None
+    noise: Annotated[float, Interval(ge=MIN_NOISE, le=MAX_NOISE)] | None = None
+    delta: Annotated[float, Gt(0), Lt(1)] = 1e-5
+    clip: Annotated[float, Gt(0), Le(1e6)] = 1.0
+    unit: PrivacyUnit = "patient"
+    randomness: Literal["seed", "system"] = "seed"
+
+    def __post_init__(self) -> None:
+        """Check that the amount of noise is given.
+
+        Raises:
+            ScenarioError: E129
+        """
+        if self.epsilon is None and self.noise is None:
+            problem = "neither epsilon nor noise is given"
+            raise ScenarioError("E129", problem, fix="for example privacy: {epsilon: 8}")
+
+
+@dataclass(frozen=True)
+class GaussianMechanism:
+    """How one twin samples its units and adds noise.
+
+    Attributes:
+        privacy: the section `privacy` of the scenario
+        units: rows of the training cohort for each protected unit
+        sampling_rate: probability of each unit to be in a step
+        noise: standard deviation of the noise, relative to `privacy.clip`
+    """
+
+    privacy: Privacy
+    units: UnitRows
+    sampling_rate: float
+    noise: float
+
+    def compute_epsilon(self, steps: int) -> float:
+        """Return the epsilon that `steps` steps spend."""
+        return compute_epsilon(self.sampling_rate, self.noise, steps, self.privacy.delta)
+
+    def allows_steps(self, steps: int) -> bool:
+        """Return whether `steps` steps in all are within the budget."""
+        return self.privacy.epsilon is None or self.compute_epsilon(steps) <= self.privacy.epsilon
+
+
+def group_rows(samples: Sequence[Sample], unit: PrivacyUnit) -> UnitRows:
+    """Return the positions in `samples` of each unit, in the order of their first samples."""
+    rows: dict[str | int, list[int]] = {}
+    for row, sample in enumerate(samples):
+        rows.setdefault(sample.patient if unit == "patient" else row, []).append(row)
+    return tuple(map(tuple, rows.values()))
+
+
+def count_steps(images: int, recipe: Recipe, plan: TrainingPlan) -> int:
+    """Return the optimizer steps of one fit on `images` images, the same as without privacy."""
+    return sum(1 for phase in plan.phases for _ in iterate_batches(images, recipe, phase))

@@ -1,0 +1,210 @@
+"""The saved state of a twin, and its memory-saving form of a model.
+
+A twin is revived from its `TwinState` after a crash. A run that was stopped continues from the
+complete states of its participants, see `Participant.save_checkpoint`.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from p2pftl.errors import CheckpointError
+from p2pftl.learning.interfaces import CurrentData, OptimizerState
+from p2pftl.params import (
+    ParameterLayout,
+    Ranges,
+    Vector,
+    covers_vector,
+    gather_ranges,
+    merge_ranges,
+    scatter_ranges,
+)
+from p2pftl.protocol.event_queue import Message
+from p2pftl.protocol.interfaces import (
+    AggregatorState,
+    DecodedPayload,
+    DeviceStatus,
+    SharedModel,
+    WeightedUpdate,
+)
+from p2pftl.protocol.messaging import RoundState, StartedFit
+from p2pftl.protocol.secure_aggregation.pairwise import View, ViewMember
+from p2pftl.protocol.secure_state import Offer, PendingSum
+from p2pftl.protocol.transport.mailbox import ReceivedUpdate, SeenFrames
+from p2pftl.protocol.transport.messages import FrameHeader
+from p2pftl.state_codec import join_pieces, pack_state, unpack_state
+
+EMPTY_VECTOR: Vector = np.empty(0, np.float32)
+
+
+@dataclass(frozen=True)
+class ModelDelta:
+    """A model, stored as its difference from the initial model that all twins share.
+
+    So a frozen backbone needs no memory per twin.
+
+    Attributes:
+        initial: all parameters of the initial model, read-only
+        ranges: elements that may differ from the initial model
+        values: values of these elements
+    """
+
+    initial: Vector
+    ranges: Ranges = ()
+    values: Vector = field(default_factory=lambda: EMPTY_VECTOR)
+
+    @property
+    def vector(self) -> Vector:
+        """All parameters, read-only; a new array unless one of the two parts is the whole model."""
+        if not self.ranges:
+            return self.initial
+        return scatter_ranges(self.initial, self.ranges, self.values)
+
+    def replace_ranges(self, ranges: Ranges, values: Vector) -> ModelDelta:
+        """Return the model with other values for the elements `ranges`."""
+        if ranges == self.ranges:
+            return replace(self, values=values)
+        stored = merge_ranges(self.ranges, ranges)
+        vector = scatter_ranges(self.vector, ranges, values)
+        return ModelDelta(self.initial, stored, gather_ranges(vector, stored))
+
+    def replace_vector(self, vector: Vector, layout: ParameterLayout) -> ModelDelta:
+        """Return the model with other values for all parameters.
+
+        A tensor that equals its initial values to the bit, and always did, is not stored.
+        """
+        changed = [
+            (start, stop)
+            for start, stop in layout.spans
+            if start < stop
+            and not self._stores(start, stop)
+            and not _are_bitwise_equal(vector[start:stop], self.initial[start:stop])
+        ]
+        stored = merge_ranges(self.ranges, tuple(changed))
+        return ModelDelta(self.initial, stored, gather_ranges(vector, stored))
+
+    def _stores(self, first: int, last: int) -> bool:
+        return any(start <= first and last <= stop for start, stop in self.ranges)
+
+
+def identify_initial_model(initial: Vector, layout: ParameterLayout) -> str:
+    """Return an identifier of an initial model: the digest of its layout and a checksum."""
+    return f"{layout.digest}-{zlib.crc32(np.ascontiguousarray(initial).data):08x}"
+
+
+@dataclass(frozen=True)
+class BestModel:
+    """The model of a twin that was the best on its own validation studies.
+
+    Attributes:
+        round: round after which it was scored
+        value: its value of the task's leading metric
+        ranges: elements that may differ from the initial model
+        values: values of these elements
+    """
+
+    round: int
+    value: float
+    ranges: Ranges
+    values: Vector
+
+
+@dataclass(frozen=True)
+class TwinState:
+    """Everything that a twin needs to continue after a crash.
+
+    Attributes:
+        incarnation: number of the twin's start, 1 for the first
+        completed: number of completed rounds
+        initial_model_id: see `identify_initial_model`
+        size: number of parameters of the model
+        ranges: elements that may differ from the initial model
+        values: values of these elements
+        shared_ranges: elements that the twin shares with its peers
+        age: see `SharedModel`
+        mass: see `SharedModel`
+        aggregator_state: `SharedModel.state`
+        memory: state of the optimiser, None before the first fit
+        last_sent: shared values as peers know them, see `Codec`; None for a codec without gaps
+        incarnations: highest known incarnation of each peer
+        device_link: see `DeviceLink.save_state`, None without a device and arriving studies
+        best_model: the best model so far, None if there is none
+        private_steps: steps of DP-SGD spent, see `PrivacyLedger`
+    """
+
+    incarnation: int
+    completed: int
+    initial_model_id: str
+    size: int
+    ranges: Ranges
+    values: Vector
+    shared_ranges: Ranges
+    age: float
+    mass: float
+    aggregator_state: AggregatorState
+    memory: OptimizerState | None
+    last_sent: Vector | None
+    incarnations: Mapping[str, int]
+    device_link: Mapping[str, Any] | None = None
+    best_model: BestModel | None = None
+    private_steps: int = 0
+
+    @property
+    def vector(self) -> Vector:
+        """All parameters of the model.
+
+        Raises:
+            CheckpointError: E502 if the state contains only a part of them
+        """
+        if not covers_vector(self.ranges, self.size):
+            raise CheckpointError(
+                "E502",
+                "this saved state contains only the parameters that differ from the initial model",
+                fix="run the scenario again",
+            )
+        return self.values
+
+    def to_bytes(self) -> memoryview:
+        """Serialize the state, see `p2pftl.state_codec`."""
+        return join_pieces(pack_state(self))
+
+    @classmethod
+    def from_bytes(cls, data: bytes | memoryview) -> TwinState:
+        """Read a state that `to_bytes` wrote.
+
+        Raises:
+            CheckpointError: E502 if it is damaged, E505 if it has another schema
+        """
+        state: TwinState = unpack_state(data, [cls, BestModel])
+        return state
+
+
+def _are_bitwise_equal(a: Vector, b: Vector) -> bool:
+    return bool(np.array_equal(a.view(np.uint32), b.view(np.uint32)))
+
+
+CHECKPOINT_TYPES = (
+    BestModel,
+    CurrentData,
+    DecodedPayload,
+    DeviceStatus,
+    FrameHeader,
+    Message,
+    Offer,
+    PendingSum,
+    ReceivedUpdate,
+    RoundState,
+    SeenFrames,
+    SharedModel,
+    StartedFit,
+    TwinState,
+    View,
+    ViewMember,
+    WeightedUpdate,
+)
+"""The dataclasses in `Participant.save_checkpoint`."""

@@ -1,0 +1,358 @@
+"""The cloud: an optional participant without data, which merges the models of the twins.
+
+The twins continue if it is offline.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence, Set
+from statistics import median_low
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl import events
+from p2pftl.learning.interfaces import CurrentData, FitDiverged, Task
+from p2pftl.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
+from p2pftl.protocol.cloud_interfaces import (
+    CheckingCoordinator,
+    Coordinator,
+    CoordinatorMemory,
+    CoordinatorReply,
+    Upload,
+)
+from p2pftl.protocol.cloud_state import CloudState
+from p2pftl.protocol.endpoint import Endpoint
+from p2pftl.protocol.event_queue import EventQueue, Message, QueueEventKind, StepResult
+from p2pftl.protocol.filtering import screen_uploads
+from p2pftl.protocol.interfaces import DeviceStatus
+from p2pftl.protocol.merging import drop_overflows
+from p2pftl.protocol.message_checks import find_round_limit
+from p2pftl.protocol.messaging import number_frame
+from p2pftl.protocol.security.keys import ParticipantKeys
+from p2pftl.protocol.security.update_filter import discount_refused
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.protocol.transport.mailbox import Mailbox, ReceivedUpdate
+from p2pftl.protocol.transport.messages import FrameHeader, hash_payload
+from p2pftl.world.topology import CLOUD
+from p2pftl.world.world import World
+
+CHECKPOINT_FIELDS = (
+    "uploads", "latest_rounds", "memory", "model", "merged_round", "incarnation", "completed", "seq"
+)  # fmt: skip
+
+
+class Cloud:
+    """Collects the uploads of the twins and answers each of them with one or more models.
+
+    It answers when all twins have uploaded, at the latest `deadline` seconds after the first
+    upload. A twin that sends an empty upload, only to receive the answer, gets the same models as
+    the first of the other twins. An answer also contains the current round of the twins: in
+    lockstep a twin that was offline joins it. If only uploads of a round that was merged before
+    arrive, their twins get the newest model, unless the cloud keeps several.
+
+    Args:
+        coordinator: merges the uploads
+        settings: protocol that all participants of the run share
+        world: simulated links and outages
+        keys: its own private keys, and the public keys of all
+        layout: parameter layout of the model
+        task: scores the cloud's own model on the common test images; None if it has none that is
+            complete without the private parts of a twin
+        initial: parameters that all twins start from, for the screen; None if it is not to use them
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        settings: ProtocolSettings,
+        world: World,
+        keys: ParticipantKeys,
+        layout: ParameterLayout,
+        task: Task | None = None,
+        initial: Vector | None = None,
+    ) -> None:
+        assert settings.cloud is not None
+        self.name = CLOUD
+        self.coordinator = coordinator
+        self.settings = settings
+        self.cloud_settings = settings.cloud
+        self.world = world
+        self.endpoint = Endpoint(keys, settings, world)
+        self.layout = layout
+        self.task = task
+        self.initial = initial
+        self.event_queue = EventQueue()
+        self.mailbox = Mailbox(settings.frame_expectation(CLOUD, layout))
+        self.uploads: dict[str, ReceivedUpdate] = {}
+        # Round of each twin's newest upload; lost with the process, as the mailbox is.
+        self.latest_rounds: dict[str, int] = {}
+        self.memory: CoordinatorMemory = {}
+        # The last answer, with earlier ones where it leaves elements out (NaN: in none), and the
+        # round of its uploads; lost with the process.
+        self.model = np.full(layout.size, np.nan, np.float32)
+        self.merged_round = -1
+        self.incarnation = 1
+        self.completed = 0
+        self.seq = 0
+        self._events: list[events.Event] = []
+        self._messages: list[Message] = []
+
+    def begin(self, at: float = 0.0) -> StepResult:
+        if self.incarnation > 1:
+            self._events.append(
+                events.Revived(t=at, twin=CLOUD, incarnation=self.incarnation, round=self.completed)
+            )
+        return self._build_step_result(round_done=True)
+
+    def post(self, message: Message) -> None:
+        self.event_queue.push_message(message)
+
+    def advance(self, until: float) -> StepResult:
+        completed = self.completed
+        while self.event_queue.next_time() < until and self.completed == completed:
+            t, kind, content = self.event_queue.pop()
+            if kind is QueueEventKind.FRAME:
+                self._receive(t, content)
+                continue
+            up_again = self.world.next_up_time(CLOUD, t)
+            if up_again is None:
+                self._send_answers(t, content)
+            elif math.isfinite(up_again):
+                self.event_queue.push(up_again, kind, content)
+        return self._build_step_result(round_done=self.completed > completed)
+
+    def snapshot(self) -> memoryview:
+        """Return the saved state: round, incarnations of the twins, memory of the coordinator."""
+        return CloudState(self.completed, self.mailbox.incarnations, self.memory).to_bytes()
+
+    def restore(self, saved: bytes, incarnation: int) -> None:
+        """Continue from a saved state.
+
+        Raises:
+            CheckpointError: E502 if it is damaged, E505 if it has another schema
+        """
+        state = CloudState.from_bytes(saved)
+        self.completed = state.completed
+        self.mailbox.incarnations = dict(state.incarnations)
+        self.memory = state.memory
+        self.incarnation = incarnation
+
+    def save_checkpoint(self) -> dict[str, Any]:
+        state = {name: getattr(self, name) for name in CHECKPOINT_FIELDS}
+        return state | {
+            "mailbox": self.mailbox.save_state(),
+            "round_proofs": self.endpoint.signer.proofs.save_state(),
+            "event_queue": self.event_queue.save_state(),
+        }
+
+    def load_checkpoint(self, saved: Mapping[str, Any]) -> StepResult:
+        for name in CHECKPOINT_FIELDS:
+            setattr(self, name, saved[name])
+        self.mailbox.restore_state(saved["mailbox"])
+        self.endpoint.signer.proofs.restore_state(saved["round_proofs"])
+        self.event_queue.restore_state(saved["event_queue"])
+        return self._build_step_result(round_done=False)
+
+    def _receive(self, t: float, message: Message) -> None:
+        event, update = self.endpoint.receive(
+            self.mailbox, message, t, self._check_upload, self.completed
+        )
+        self._events.append(event)
+        if update is None:
+            return
+        if not self.uploads:
+            self.event_queue.push(
+                t + self.cloud_settings.deadline, QueueEventKind.DEADLINE, self.completed
+            )
+        self.uploads[update.header.sender] = update
+        self.latest_rounds[update.header.sender] = update.header.round
+        if len(self.uploads) == len(self.settings.everyone):
+            self._send_answers(t, self.completed)
+
+    def _check_upload(self, update: ReceivedUpdate) -> None:
+        if isinstance(self.coordinator, CheckingCoordinator) and not update.header.withheld:
+            self.coordinator.check_upload(_convert_to_upload(update), self.layout)
+
+    def _send_answers(self, t: float, round: int) -> None:
+        if round != self.completed or not self.uploads:
+            return
+        uploads = {
+            name: _convert_to_upload(update)
+            for name, update in self.uploads.items()
+            if not update.header.withheld
+        }
+        offered = len(uploads)
+        if self.settings.screen:
+            uploads = self._screen_uploads(t, uploads)
+        if not uploads:
+            self.uploads = {}
+            return
+        without_upload = self.uploads.keys() - uploads.keys()
+        if self._are_late(uploads):
+            models = {
+                name: (gather_ranges(self.model, upload.ranges),)
+                for name, upload in uploads.items()
+            }
+            self._send_models(t, models, without_upload)
+            self.uploads = {}
+            return
+        coordinator = discount_refused(self.coordinator, offered - len(uploads))
+        try:
+            reply = coordinator.aggregate(uploads, self.layout, self.memory)
+        except FitDiverged as error:  # one twin's values can cause it, and must not end the run
+            self._events.append(
+                events.FitRejected(t=t, twin=CLOUD, round=round, reason=error.problem)
+            )
+            reply = CoordinatorReply({}, self.memory)
+        if reply.models:
+            self._update_model(reply)
+            merged = events.CloudMerged(
+                t=t,
+                twin=CLOUD,
+                round=round,
+                twins=tuple(sorted(uploads)),
+                samples=sum(upload.samples for upload in uploads.values()),
+                groups=reply.groups,
+                figures={**(reply.metrics or {}), **self._score_model()},
+            )
+            self._events.append(merged)
+            self._send_models(t, reply.models, without_upload)
+        self.memory = reply.memory
+        self.uploads = {}
+        self.completed += 1
+
+    def _screen_uploads(self, t: float, uploads: Mapping[str, Upload]) -> dict[str, Upload]:
+        """Return the plausible uploads, and add an event for each other one."""
+        clusters = getattr(self.coordinator, "forms_clusters", False)
+        refused = screen_uploads(uploads, self.settings, self.layout, self.initial, clusters)
+        for name, reason in sorted(refused.items()):
+            number = self.uploads[name].header.round
+            self._events.append(
+                events.UpdateRefused(t=t, twin=CLOUD, sender=name, round=number, reason=reason)
+            )
+        return {name: upload for name, upload in uploads.items() if name not in refused}
+
+    def _are_late(self, uploads: Mapping[str, Upload]) -> bool:
+        """Return whether the round of all `uploads` was merged before, and its model is known.
+
+        A round that only one twin claims does not count: it would make all others late for ever.
+        """
+        proofs, twins = self.endpoint.signer.proofs, len(self.settings.everyone)
+        limit = find_round_limit(proofs, twins, -1, in_step=False)
+        if 2 * len(uploads) > twins:  # a majority is not late: the others were early
+            return False
+        return self.settings.pace.lockstep and all(
+            self.uploads[name].header.round <= self.merged_round <= limit
+            and np.isfinite(gather_ranges(self.model, upload.ranges)).all()
+            for name, upload in uploads.items()
+        )
+
+    def _update_model(self, reply: CoordinatorReply) -> None:
+        """Remember the answer, unless there are several models."""
+        offered = max(len(models) for models in reply.models.values())
+        if len(reply.groups) > 1 or offered > 1:
+            self.model = np.full(self.layout.size, np.nan, np.float32)
+            return
+        name = min(reply.models)
+        ranges = self.uploads[name].header.ranges
+        self.model = scatter_ranges(self.model, ranges, reply.models[name][0])
+        self.merged_round = median_low(self.uploads[name].header.round for name in reply.models)
+
+    def _score_model(self) -> Mapping[str, float]:
+        """Return the metrics of the cloud's own model, none if it keeps several models.
+
+        They are measured in the last answer before each evaluation of the twins, and at the end.
+        """
+        is_known = np.isfinite(self.model)
+        if self.task is None or not is_known.any():
+            return {}
+        number = max(self.latest_rounds.values())
+        is_last = not self.settings.has_exchange(number + self.cloud_settings.every)
+        rounds_to_evaluation = -(number + 1) % self.settings.evaluate
+        if not is_last and rounds_to_evaluation >= self.cloud_settings.every:
+            return {}
+        model = np.where(is_known, self.model, self.task.initial_parameters())
+        scores = drop_overflows(self.task.score(model, "test", CurrentData(), number))
+        keys = self.settings.metrics.keys
+        return {key: float(scores[key]) for key in keys if scores.get(key) is not None}
+
+    def _send_models(
+        self, t: float, models: Mapping[str, Sequence[Vector]], without_upload: Set[str]
+    ) -> None:
+        """Send the twins their models, and those of the first twin to all `without_upload`."""
+        first = min(models)
+        for receiver in sorted(models.keys() | without_upload):
+            source = first if receiver in without_upload else receiver
+            ranges = self.uploads[source].header.ranges
+            for number, model in enumerate(models[source]):
+                payload = self.settings.codecs["answer"].encode(model)
+                self._send_model(t, receiver, ranges, payload, number, len(models[source]))
+
+    def _send_model(
+        self,
+        t: float,
+        receiver: str,
+        ranges: Ranges,
+        payload: npt.NDArray[np.uint8],
+        model: int,
+        models: int,
+    ) -> None:
+        self.seq += 1
+        upload = self.uploads[receiver]
+        header = FrameHeader(
+            run=self.settings.run,
+            kind="answer",
+            sender=CLOUD,
+            incarnation=self.incarnation,
+            receiver=receiver,
+            round=upload.header.round,
+            seq=self.seq,
+            codec=type(self.settings.codecs["answer"]).__name__,
+            layout=self.layout.digest,
+            ranges=ranges,
+            samples=upload.header.samples,
+            age=0.0,
+            mass=1.0,
+            degree=0,
+            closes=0.0,
+            last_merged=median_low(self.latest_rounds.values()),
+            sent_at=float(t),
+            reply_to=number_frame(upload.header.incarnation, upload.header.seq),
+            device_status=DeviceStatus(),
+            sha256=hash_payload(payload),
+            model=model,
+            models=models,
+        )
+        event, message = self.endpoint.send(header, payload)
+        self._events.append(event)
+        if message is not None:
+            self._messages.append(message)
+
+    def _build_step_result(self, *, round_done: bool) -> StepResult:
+        upcoming = self.event_queue.next_time()
+        step = StepResult(
+            name=CLOUD,
+            events=tuple(self._events),
+            messages=tuple(self._messages),
+            next_event_at=upcoming,
+            earliest_send=upcoming,
+            reaction_time=0.0,
+            round_done=round_done,
+            done=False,
+        )
+        self._events, self._messages = [], []
+        return step
+
+
+def _convert_to_upload(update: ReceivedUpdate) -> Upload:
+    header = update.header
+    return Upload(
+        update.payload.values,
+        header.ranges,
+        header.samples,
+        header.model,
+        header.device_status.quality,
+    )

@@ -1,0 +1,114 @@
+"""Interface of the cloud policies, and the data they take and return.
+
+A policy gets its memory as an argument and returns it, so that it can be saved and restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol, runtime_checkable
+
+from p2pftl.data.cohort import ImageLocation
+from p2pftl.params import ParameterLayout, Ranges, Vector
+
+CoordinatorMemory = Mapping[str, Any]
+"""Numbers, texts, None, arrays, and lists and mappings of these; empty before the first answer."""
+
+
+@dataclass(frozen=True)
+class Upload:
+    """What a twin sent to the cloud.
+
+    Attributes:
+        values: values of the elements in `ranges`
+        ranges: element ranges of the model's flat vector
+        samples: training samples of the twin
+        model: number of the model that the twin chose from the last answer; 0 if it held only one,
+            -1 if the twin chose none
+        quality: quality of the twin's device, 0 to 1
+    """
+
+    values: Vector
+    ranges: Ranges
+    samples: int
+    model: int = 0
+    quality: float = 1.0
+
+
+@dataclass(frozen=True)
+class CoordinatorReply:
+    """Answer of the cloud to the uploads of one round.
+
+    Attributes:
+        models: twin -> new values for the ranges it sent, once for each model that it may choose
+            from (usually one); a twin that is left out gets no answer
+        memory: what the policy gets back at the next call
+        groups: twins that share a model, sorted; empty if there is one model for all
+        metrics: further metrics for the report
+    """
+
+    models: Mapping[str, tuple[Vector, ...]]
+    memory: CoordinatorMemory
+    groups: tuple[tuple[str, ...], ...] = ()
+    metrics: Mapping[str, float] | None = None
+
+
+@runtime_checkable
+class PreparableCoordinator(Protocol):
+    """A coordinator that must be prepared before a run, for example with images of its own."""
+
+    def prepare(
+        self,
+        seed: int,
+        size: int,
+        weights: str | None,
+        twin_places: Collection[ImageLocation],
+        progress: Callable[[int, int], None],
+    ) -> Coordinator:
+        """Return the coordinator, ready for one run.
+
+        Args:
+            seed: seed of the run
+            size: height and width of the twins' images, pixels
+            weights: file with the initial weights; None if they are random
+            twin_places: locations of all images that twins have; the coordinator must not use them
+            progress: called with the number of prepared images and their total
+
+        Raises:
+            DataError: the coordinator cannot use its images
+        """
+        ...
+
+
+@runtime_checkable
+class CheckingCoordinator(Protocol):
+    """A coordinator that cannot merge every well-formed upload."""
+
+    def check_upload(self, upload: Upload, layout: ParameterLayout) -> None:
+        """Check an upload when it arrives; one that is refused does not reach `aggregate`.
+
+        Raises:
+            FrameError: the coordinator cannot merge it
+        """
+        ...
+
+
+class Coordinator(Protocol):
+    """Merges the uploads of the twins in the cloud (entry point `p2pftl.cloud`).
+
+    One that keeps several models has a class attribute `forms_clusters = True`, so that the screen
+    lets the uploads of a minority through.
+    """
+
+    def aggregate(
+        self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
+    ) -> CoordinatorReply:
+        """Merge the uploads and return an answer for each twin; changes none of its arguments.
+
+        Args:
+            uploads: uploads by twin
+            layout: parameter layout of the whole model
+            memory: memory of the last reply; empty before the first
+        """
+        ...

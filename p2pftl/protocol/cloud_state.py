@@ -1,0 +1,38 @@
+"""Saved state of the cloud, from which it continues after a crash."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from p2pftl.protocol.cloud_interfaces import CoordinatorMemory
+from p2pftl.state_codec import join_pieces, pack_state, unpack_state
+
+
+@dataclass(frozen=True)
+class CloudState:
+    """Everything that the cloud remembers from one answer to the next.
+
+    Attributes:
+        completed: number of answers so far
+        incarnations: highest known incarnation of each twin
+        memory: memory of the coordinator policy
+    """
+
+    completed: int
+    incarnations: Mapping[str, int]
+    memory: CoordinatorMemory
+
+    def to_bytes(self) -> memoryview:
+        """Serialize the state, see `p2pftl.state_codec`."""
+        return join_pieces(pack_state(self))
+
+    @classmethod
+    def from_bytes(cls, saved: bytes | memoryview) -> CloudState:
+        """Return the state that `to_bytes` saved.
+
+        Raises:
+            CheckpointError: E502 if it is damaged, E505 if it has another schema
+        """
+        state: CloudState = unpack_state(saved, [cls])
+        return state

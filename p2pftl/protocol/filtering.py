@@ -1,0 +1,107 @@
+"""Applies the screen to what a twin or the cloud has received."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from p2pftl.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
+from p2pftl.protocol.cloud_interfaces import Upload
+from p2pftl.protocol.interfaces import WeightedUpdate
+from p2pftl.protocol.merging import align_update
+from p2pftl.protocol.security.update_filter import (
+    INVERTED,
+    TOO_MANY_SAMPLES,
+    is_part_inverted,
+    screen_models,
+)
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.protocol.transport.mailbox import ReceivedUpdate, keep_latest_updates
+
+
+def screen_updates(
+    updates: Sequence[WeightedUpdate],
+    frames: Sequence[ReceivedUpdate],
+    settings: ProtocolSettings,
+    layout: ParameterLayout,
+    ranges: Ranges,
+    own: Vector,
+    initial: Vector,
+) -> list[str]:
+    """Return for each update why a twin refuses it, or "".
+
+    Args:
+        updates: updates that the twin is about to merge
+        frames: what they were made from
+        settings: protocol settings of the run
+        layout: parameter layout of the whole model
+        ranges: the n elements that the twin shares
+        own: its values, [n]
+        initial: values that all twins started from, [n]
+    """
+    models = [update.model.vector for update in updates]
+    reasons = screen_models(models, layout, ranges, own=own, initial=initial)
+    partial = {
+        frame.header.sender: frame
+        for frame in keep_latest_updates(frames)
+        if frame.payload.positions is not None
+    }
+    for index, update in enumerate(updates):
+        if not settings.can_have_samples(update.sender, update.samples):
+            reasons[index] = TOO_MANY_SAMPLES
+        elif frame := partial.get(update.sender):
+            gaps = np.full(layout.size, np.nan, np.float32)
+            part = align_update(frame, ranges, gather_ranges(gaps, ranges), gaps)
+            if is_part_inverted(part, layout, ranges, own, initial):
+                reasons[index] = INVERTED
+    return reasons
+
+
+def screen_uploads(
+    uploads: Mapping[str, Upload],
+    settings: ProtocolSettings,
+    layout: ParameterLayout,
+    initial: Vector | None,
+    may_disagree: bool,
+) -> dict[str, str]:
+    """Return why the cloud refuses uploads, by twin.
+
+    Each is compared with the uploads of the same elements, and with those of the most usual
+    elements: else a liar could escape the comparison by leaving one element out.
+
+    Args:
+        uploads: uploads by twin
+        settings: protocol settings of the run
+        layout: parameter layout of the model
+        initial: all parameters that the twins started from; None if unknown
+        may_disagree: whether a minority may point elsewhere
+    """
+
+    def find_reasons(models: Mapping[str, Vector], ranges: Ranges) -> dict[str, str]:
+        start = None if initial is None else gather_ranges(initial, ranges)
+        reasons = screen_models(
+            list(models.values()), layout, ranges, initial=start, may_disagree=may_disagree
+        )
+        return {name: reason for name, reason in zip(models, reasons, strict=True) if reason}
+
+    groups: dict[Ranges, dict[str, Vector]] = {}
+    for name, upload in sorted(uploads.items()):
+        groups.setdefault(upload.ranges, {})[name] = upload.values
+    refused: dict[str, str] = {}
+    for ranges, models in groups.items():
+        refused |= find_reasons(models, ranges)
+    if len(groups) > 1:
+        usual = max(groups, key=lambda ranges: len(groups[ranges]))
+        median = np.median(list(groups[usual].values()), axis=0)
+        filling = scatter_ranges(np.zeros(layout.size, np.float32), usual, median)
+        aligned = {
+            name: gather_ranges(scatter_ranges(filling, upload.ranges, upload.values), usual)
+            for name, upload in sorted(uploads.items())
+        }
+        refused |= find_reasons(aligned, usual)
+    return refused | {
+        name: TOO_MANY_SAMPLES
+        for name, upload in uploads.items()
+        if not settings.can_have_samples(name, upload.samples)
+    }

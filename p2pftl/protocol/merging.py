@@ -1,0 +1,250 @@
+"""Helpers for a twin's merge: aligned updates, trials under a gate, and the events of a merge."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from typing import Any
+
+import numpy as np
+
+from p2pftl.events import (
+    ExchangeMeasured,
+    Merged,
+    OwnPredictionsRecorded,
+    PredictionsRecorded,
+    Scored,
+    fits_prediction_limit,
+)
+from p2pftl.learning.interfaces import CurrentData, Task
+from p2pftl.metrics import Metric
+from p2pftl.params import Ranges, Vector, count_elements, gather_ranges, scatter_ranges
+from p2pftl.protocol.interfaces import Aggregator, AggregatorState, Gate, WeightedUpdate
+from p2pftl.protocol.messaging import RoundState
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.protocol.transport.mailbox import ReceivedUpdate
+from p2pftl.strategies.gates import MergeTrial
+
+
+def align_update(
+    update: ReceivedUpdate, shared_ranges: Ranges, own: Vector, vector: Vector
+) -> Vector:
+    """Return the values of an update for the elements that the receiver shares.
+
+    Elements that the update does not contain keep the receiver's values.
+
+    Args:
+        update: received update
+        shared_ranges: elements of the model that the receiver shares
+        own: the receiver's current values of these elements
+        vector: all parameters of the receiver
+    """
+    ranges = update.header.ranges
+    if ranges == shared_ranges:
+        return update.payload.fill_gaps_from(own)
+    received = update.payload.fill_gaps_from(gather_ranges(vector, ranges))
+    return gather_ranges(scatter_ranges(vector, ranges, received), shared_ranges)
+
+
+def align_aggregator_state(
+    aggregator: Aggregator, state: AggregatorState, before: Ranges, after: Ranges, vector: Vector
+) -> AggregatorState:
+    """Return an aggregator's state for a twin that now shares other elements of its model.
+
+    Args:
+        aggregator: aggregator that the state belongs to
+        state: its state; arrays with one value per shared element are converted
+        before: elements shared so far
+        after: elements shared from now on
+        vector: all parameters of the twin
+    """
+    aligned = dict(state)
+    for name, value in state.items():
+        if isinstance(value, np.ndarray) and value.shape == (count_elements(before),):
+            start = np.zeros_like(vector) if name in aggregator.zero_initialized else vector
+            known = scatter_ranges(start.astype(value.dtype), before, value)
+            aligned[name] = gather_ranges(known, after)
+    return aligned
+
+
+def next_round(
+    waiting: Iterable[ReceivedUpdate], completed: int, settings: ProtocolSettings, limit: int
+) -> int:
+    """Return the number of the round that a twin starts next.
+
+    In lockstep a twin that was offline joins the round of its peers, up to `limit`.
+    """
+    if not settings.pace.lockstep:
+        return completed
+    rounds = (update.header.round for update in waiting)
+    return max([completed, *(number for number in rounds if number <= limit)])
+
+
+def find_merge_round(number: int, answer: ReceivedUpdate | None, settings: ProtocolSettings) -> int:
+    """Return the round in which a twin in round `number` merges.
+
+    In lockstep a twin that was offline joins the round that the cloud's `answer` names.
+    """
+    if answer is None or not settings.pace.lockstep:
+        return number
+    return max(number, min(answer.header.last_merged, settings.rounds - 1))
+
+
+def start_merge_trial(
+    gate: Gate,
+    metric: Metric,
+    task: Task,
+    vector: Vector,
+    shared_ranges: Ranges,
+    own: Vector,
+    data: CurrentData,
+    round: int,
+) -> MergeTrial:
+    """Start the trial of a merge under a gate.
+
+    Args:
+        gate: gate that accepts or rejects updates
+        metric: the gate's metric
+        task: task that measures the metric
+        vector: all parameters of the twin
+        shared_ranges: elements of the model that the twin shares
+        own: values of these elements before the merge
+        data: the twin's studies; the metric is measured on those for validation
+        round: round of the twin
+    """
+
+    def score_vector(shared: Vector) -> float | None:
+        candidate = scatter_ranges(vector, shared_ranges, shared)
+        value = task.score(candidate, "validation", data, round).get(metric.key)
+        return None if value is None else float(value)
+
+    return MergeTrial(gate, metric, score_vector, own)
+
+
+def compute_trial_cost(trial: MergeTrial, data: CurrentData, validation_images: int) -> float:
+    """Return the cost of a trial in training samples.
+
+    Inference on an image costs a third of a training step on it. A gate that only measures costs
+    nothing.
+
+    Args:
+        trial: a trial whose merge is finished
+        data: the twin's studies
+        validation_images: number of validation images if `data` lists none
+    """
+    if not trial.gate.can_reject:
+        return 0.0
+    images = len(data.cohorts.get("validation", range(validation_images)))
+    return trial.validation_passes * images / 3
+
+
+def build_exchanged_event(
+    t: float, name: str, round: int, trial: MergeTrial, weights: Mapping[str, float], merged: Vector
+) -> ExchangeMeasured:
+    """Return the event with the gains that a trial measured.
+
+    Args:
+        t: time of the merge, virtual s
+        name: name of the twin
+        round: round of the twin
+        trial: the finished trial
+        weights: weight of each merged sender
+        merged: values of the shared elements after the merge
+    """
+    after = None if trial.own_score is None else trial.measure_score(merged)
+    ledger = trial.finish_ledger(weights)
+    return ExchangeMeasured(
+        t=t,
+        twin=name,
+        round=round,
+        metric=trial.gate.metric,
+        ledger=ledger,
+        before=trial.own_score,
+        after=after,
+    )
+
+
+def build_merged_event(
+    t: float,
+    name: str,
+    current: RoundState,
+    weights: Mapping[str, float],
+    answer: ReceivedUpdate | None,
+    updates: Sequence[WeightedUpdate],
+    left_out: Set[str],
+) -> Merged:
+    """Return the event of a merge.
+
+    Args:
+        t: time of the merge, virtual s
+        name: name of the twin
+        current: current round of the twin
+        weights: weight of each merged sender
+        answer: the cloud's model that replaced the shared elements, None without one
+        updates: merged updates of peers
+        left_out: peers whose frame arrived but was not merged; they do not count as missing
+    """
+    if answer:
+        ages = [t - answer.header.sent_at]
+        missing: tuple[str, ...] = ()
+    else:
+        ages = [update.staleness for update in updates]
+        missing = tuple(sorted(current.expected_senders - weights.keys() - left_out))
+    staleness = sum(ages) / len(ages) if ages else 0.0
+    return Merged(
+        t=t, twin=name, round=current.number, weights=weights, staleness=staleness, missing=missing
+    )
+
+
+def drop_overflows(scores: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the scores with None for those that are not finite, as a liar's values make them."""
+    return {
+        key: None if isinstance(value, float) and not math.isfinite(value) else value
+        for key, value in scores.items()
+    }
+
+
+def score_twin_model(
+    name: str,
+    t: float,
+    round: int,
+    task: Task,
+    vector: Vector,
+    data: CurrentData,
+    settings: ProtocolSettings,
+    test: CurrentData,
+) -> Iterator[Scored | PredictionsRecorded | OwnPredictionsRecorded]:
+    """Score a twin's model on its own validation studies, then on the test images.
+
+    The scores on the test images of all sites also hold the metrics of the other test sets. Cohorts
+    in `test` replace those of the task.
+
+    After the last round, also yield the predictions for each test image if the settings ask for
+    them.
+    """
+    saves_predictions = settings.save_predictions and round + 1 >= settings.rounds
+    for split, studies in (("validation", data), ("test", test)):
+        metrics = drop_overflows(task.score(vector, split, studies, round))
+        predictions, own_predictions = metrics.pop("answers", None), None
+        known = {"own": metrics.pop("own_test", None)}
+        for metric in settings.metrics if metrics else ():
+            if metric.test and split == "test":
+                scores = known.get(metric.test) or task.score(
+                    vector, f"{metric.test}_test", studies, round
+                )
+                metrics[metric.key] = drop_overflows(scores).get(metric.tested_key)
+                if metric.test == "own":
+                    own_predictions = scores.get("answers")
+            elif metric.test and metric is settings.metrics.leading:
+                metrics[metric.key] = metrics.get(metric.tested_key)  # it chooses the best model
+        if metrics:
+            yield Scored(t=t, twin=name, round=round, split=split, metrics=metrics)
+        if (
+            saves_predictions
+            and predictions
+            and fits_prediction_limit(predictions, len(settings.everyone))
+        ):
+            yield PredictionsRecorded(t=t, twin=name, round=round, **predictions)
+            if own_predictions:
+                classes = own_predictions["classes"]
+                yield OwnPredictionsRecorded(t=t, twin=name, round=round, classes=classes)

@@ -1,0 +1,72 @@
+"""Checks of what a signed header claims, against what its receiver knows of the run."""
+
+from __future__ import annotations
+
+from p2pftl.errors import FrameError
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.protocol.transport.mailbox import ReceivedUpdate
+from p2pftl.protocol.transport.messages import FrameHeader
+from p2pftl.protocol.transport.round_proofs import RoundProofs
+from p2pftl.world.topology import CLOUD, Topology
+
+
+def check_claims(
+    update: ReceivedUpdate, settings: ProtocolSettings, topology: Topology, proofs: RoundProofs
+) -> None:
+    """Check that a header says nothing that an honest sender cannot say.
+
+    Args:
+        update: received update, upload or answer
+        settings: protocol settings of the run
+        topology: graph of the twins
+        proofs: how far the twins have come, as far as the receiver knows
+
+    Raises:
+        FrameError: E421 a kind that the sender may not send, E422 not a neighbour, E423 a round
+            that cannot be, E425 times, a degree or a model number that cannot be
+    """
+    header = update.header
+    _check_role(header)
+    if header.sent_at > update.arrived_at:
+        raise FrameError("E425", "sent after it arrived")
+    if header.kind == "answer":
+        if not 0 <= header.model < header.models:
+            raise FrameError("E425", "a model that is not among those offered")
+        if settings.pace.lockstep and header.last_merged > proofs.highest:
+            raise FrameError("E423", "the cloud names a round that no twin has reached")
+        return
+    if header.closes < header.sent_at or header.degree >= len(settings.everyone):
+        raise FrameError("E425", "an impossible deadline or number of partners")
+    if header.round >= settings.rounds:
+        # Only the cloud knows this for sure: a twin may have been told to stop early.
+        if header.kind == "upload":
+            raise FrameError("E423", "a round after the last one")
+    elif header.kind == "update" and header.sender not in topology.in_neighbours(
+        header.receiver, header.round
+    ):
+        raise FrameError("E422", "its sender is not a neighbour in that round")
+
+
+def _check_role(header: FrameHeader) -> None:
+    if (header.kind == "answer") != (header.sender == CLOUD):
+        raise FrameError("E421", "only the cloud answers, and it does nothing else")
+    if (header.kind == "upload") != (header.receiver == CLOUD):
+        raise FrameError("E421", "uploads are for the cloud, and nothing else is")
+
+
+def find_round_limit(proofs: RoundProofs, twins: int, number: int, *, in_step: bool) -> int:
+    """Return the latest round that a twin may join: `proofs.witnesses` liars cannot raise it.
+
+    It is the confirmed round. An honest sender may be one round ahead of its witnesses; that is
+    believed only by a twin that has another reason to think that it is behind.
+
+    Args:
+        proofs: how far the twins have come
+        twins: number of twins; of two, each must believe the other
+        number: round that the twin would be in otherwise
+        in_step: whether the twin has missed none of its other partners
+    """
+    if twins <= 2:
+        return proofs.highest
+    is_behind = proofs.confirmed > number or not in_step
+    return max(number, proofs.confirmed + is_behind)

@@ -1,0 +1,396 @@
+"""The frames of a round: whom a twin sends to, what it waits for, and how it weights it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.errors import FrameError
+from p2pftl.learning.interfaces import CurrentData, Teacher
+from p2pftl.params import Ranges, Vector, scatter_ranges
+from p2pftl.protocol.interfaces import DeviceStatus, EdgeEnd, SharedModel, WeightedUpdate
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.protocol.transport.mailbox import ReceivedUpdate, keep_latest_updates
+from p2pftl.protocol.transport.messages import MAX_HEADER_NUMBER, FrameHeader, hash_payload
+from p2pftl.world.topology import Topology
+
+
+@dataclass
+class RoundState:
+    """State of a twin's current round. Times are virtual seconds.
+
+    Attributes:
+        number: number of the round
+        degree: number of peers that the twin sends to
+        directed: whether the edges of the round are directed
+        sent: whether the fit has ended and the frames are sent
+        expected_senders: peers whose frames the twin waits for
+        arrival_times: arrival time of the twin's own frame at each receiver
+        closes: deadline for frames of peers
+        cloud_deadline: deadline for the cloud's answer, -inf without an upload
+        upload_number: frame number of the upload, see `number_frame`
+        cloud_answers: received models of the cloud by their number
+        bytes_sent: size of all frames sent in this round
+        training_samples: number of training samples
+        device_status: status of the device that this round's frames carry
+        withheld: whether the twin holds its update back, and merges none
+        receives_only: whether the twin sends no update but merges those it receives
+        late: whether the partners went on without the twin, so that it merges their frames one way
+    """
+
+    number: int
+    degree: int
+    directed: bool
+    sent: bool = False
+    expected_senders: frozenset[str] = frozenset()
+    arrival_times: Mapping[str, float] = field(default_factory=dict)
+    closes: float = 0.0
+    cloud_deadline: float = -math.inf
+    upload_number: int = -1
+    cloud_answers: dict[int, ReceivedUpdate] = field(default_factory=dict)
+    bytes_sent: int = 0
+    training_samples: int = 0
+    device_status: DeviceStatus = field(default_factory=DeviceStatus)
+    withheld: bool = False
+    receives_only: bool = False
+    late: bool = False
+
+    @property
+    def sends_nothing(self) -> bool:
+        """Whether the frames of this round are empty."""
+        return self.withheld or self.receives_only
+
+    @property
+    def has_all_answers(self) -> bool:
+        """Whether all models that the cloud offers have arrived."""
+        return bool(self.cloud_answers) and len(self.cloud_answers) == min(
+            update.header.models for update in self.cloud_answers.values()
+        )
+
+
+@dataclass(frozen=True)
+class StartedFit:
+    """A fit that has started in virtual time.
+
+    Attributes:
+        round: number of the round
+        data: the studies to train on
+        teachers: received updates to distil from, empty without distillation
+        shared_ranges: elements of the model that the teachers' updates contain
+    """
+
+    round: int
+    data: CurrentData
+    teachers: tuple[WeightedUpdate, ...]
+    shared_ranges: Ranges
+
+
+def number_frame(incarnation: int, seq: int) -> int:
+    """Return a frame number that is unique for its sender, also after a restart."""
+    return incarnation << 40 | seq
+
+
+def find_round_partners(
+    topology: Topology, settings: ProtocolSettings, name: str, round: int
+) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
+    """Find the partners of a twin in one round.
+
+    In lockstep, an edge that either end chose carries frames both ways. Each end can compute the
+    choice of the other, because the draws depend only on seed, round and name. Without lockstep a
+    chosen peer does not answer in the same round, so edges are undirected only if the twin sends to
+    all its neighbours.
+
+    Returns:
+        The peers that `name` sends to, the peers it waits for, and whether the edges are directed.
+    """
+
+    def choose_for(twin: str) -> tuple[str, ...]:
+        return settings.partners.choose(
+            twin, topology.neighbours(twin, round), settings.everyone, round, settings.seed
+        )
+
+    if not settings.has_exchange(round):
+        return (), (), False
+    receivers = choose_for(name)
+    directed = settings.partners.directed or topology.directed
+    if not settings.pace.lockstep:
+        return receivers, (), directed or len(receivers) < len(topology.neighbours(name, round))
+    senders = tuple(
+        peer for peer in topology.in_neighbours(name, round) if name in choose_for(peer)
+    )
+    if directed:
+        return receivers, senders, True
+    partners = tuple(sorted({*receivers, *senders}))
+    return partners, partners, False
+
+
+def draft_frame_header(
+    kind: str,
+    t: float,
+    current: RoundState,
+    settings: ProtocolSettings,
+    layout: str,
+    ranges: Ranges,
+    payload: npt.NDArray[np.uint8],
+    age: float,
+    mass: float,
+) -> FrameHeader:
+    """Return the header that all frames of one round have in common.
+
+    The caller fills in sender, incarnation, receiver and seq. An empty frame has no ranges.
+
+    Args:
+        kind: "update" for peers, "upload" for the cloud
+        t: time of sending, virtual s
+        current: round of the sender
+        settings: protocol settings of the run
+        layout: digest of the model's parameter layout
+        ranges: elements of the model that the payload contains
+        payload: encoded values
+        age: see `SharedModel`
+        mass: see `SharedModel`
+    """
+    device_status = current.device_status
+    if current.sends_nothing:
+        device_status = replace(device_status, quality=0.0)
+    return FrameHeader(
+        run=settings.run,
+        kind=kind,
+        sender="",
+        incarnation=0,
+        receiver="",
+        round=current.number,
+        seq=0,
+        codec=type(settings.codecs[kind]).__name__,
+        layout=layout,
+        ranges=() if current.sends_nothing else ranges,
+        samples=max(1, current.training_samples),
+        # A liar can raise both to the limit; beyond it, this twin would be refused.
+        age=min(float(age), MAX_HEADER_NUMBER),
+        mass=min(float(mass), MAX_HEADER_NUMBER),
+        degree=current.degree,
+        closes=float(current.closes),
+        last_merged=-1,
+        sent_at=float(t),
+        reply_to=-1,
+        device_status=device_status,
+        sha256=hash_payload(payload),
+    )
+
+
+def choose_cloud_model(
+    cloud_answers: Mapping[int, ReceivedUpdate],
+    loss: Callable[[ReceivedUpdate], float],
+    previous: int,
+) -> int:
+    """Return the number of the cloud's model that fits a twin best, as in IFCA.
+
+    Args:
+        cloud_answers: received models by their number
+        loss: returns the loss of a model on the twin's own studies; of equal losses the first wins
+        previous: number to return if the cloud sent no model
+    """
+    losses = {
+        number: loss(cloud_answers[number]) if len(cloud_answers) > 1 else 0.0
+        for number in sorted(cloud_answers)
+    }
+    return min(losses, key=losses.__getitem__, default=previous)
+
+
+def check_in_time(
+    update: ReceivedUpdate,
+    current: RoundState | None,
+    settings: ProtocolSettings,
+    completed: int,
+    *,
+    retired: bool,
+) -> None:
+    """Check that an update arrived in time.
+
+    Args:
+        update: received update or answer of the cloud
+        current: current round of the receiver, None between two rounds
+        settings: protocol settings of the run
+        completed: number of rounds that the receiver has completed
+        retired: whether the receiver has ended its last round
+
+    Raises:
+        FrameError: E409 if it is too late
+    """
+    header = update.header
+    if header.kind == "answer":
+        if (
+            current is None
+            or current.upload_number != header.reply_to
+            or update.arrived_at > current.cloud_deadline
+        ):
+            raise FrameError("E409", "the cloud's answer came too late")
+        return
+    if retired or header.round >= settings.rounds:
+        raise FrameError("E409", "no round left to merge it in")
+    if (
+        settings.pace.lockstep
+        and not settings.aggregator.requires_every_update
+        and header.round < completed
+    ):
+        raise FrameError("E409", "its round is over")
+
+
+def find_settled_peers(waiting: Iterable[ReceivedUpdate], number: int) -> set[str]:
+    """Return the peers that need not be waited for in round `number`.
+
+    These are the peers whose frame of this round arrived, and those that are in a later round and
+    did not merge our frame. A peer in a later round that did merge our frame is still waited for:
+    its frame was overtaken on the way, and the peer counts the edge as active.
+    """
+    headers = [update.header for update in waiting]
+    return {
+        header.sender
+        for header in headers
+        if header.round == number or header.last_merged < number < header.round
+    }
+
+
+def is_ready_to_merge(
+    update: ReceivedUpdate, current: RoundState, settings: ProtocolSettings
+) -> bool:
+    """Return whether an update may leave the mailbox in this round.
+
+    In lockstep, updates of later rounds stay. With an aggregator that needs every update, all stay
+    while the twin withholds its own.
+    """
+    if not settings.has_exchange(current.number):
+        return False
+    if settings.aggregator.requires_every_update:
+        return not current.withheld
+    return not settings.pace.lockstep or update.header.round <= current.number
+
+
+def weight_updates(
+    updates: list[ReceivedUpdate],
+    current: RoundState,
+    settings: ProtocolSettings,
+    t: float,
+    align: Callable[[ReceivedUpdate], Vector],
+) -> tuple[list[WeightedUpdate], set[str]]:
+    """Compute the weight of each received update.
+
+    Both ends of an edge use the device status that the frames of the round carry, so they compute
+    the same weight.
+
+    Args:
+        updates: updates taken from the mailbox
+        current: current round of the receiver
+        settings: protocol settings of the run
+        t: time of merging, virtual s
+        align: returns the values of an update for the receiver's shared elements
+
+    Returns:
+        The updates to merge, and the senders whose update is not merged because it is withheld or
+        has weight 0.
+    """
+    uses_all = settings.aggregator.requires_every_update
+    if not uses_all:
+        updates = keep_latest_updates(updates)
+        if settings.pace.lockstep and not current.late:
+            updates = [update for update in updates if is_edge_active(update, current)]
+    # Otherwise a twin whose partners are away would keep most of its own model.
+    some_missing = settings.pace.catch_up and len(updates) < current.degree
+    unused = {
+        update.header.sender for update in updates if update.header.withheld or current.withheld
+    }
+    updates = [update for update in updates if not (update.header.withheld or current.withheld)]
+    weighted = []
+    for update in updates:
+        header = update.header
+        discount = 1.0 if uses_all else settings.pace.discount(current.number - header.round)
+        if discount == 0.0:
+            continue
+        if current.directed or current.late or some_missing:
+            own_degree = peer_degree = len(updates)
+        else:
+            # if neighbours change, updates of former ones may wait here, too
+            own_degree, peer_degree = max(current.degree, len(updates)), max(header.degree, 1)
+        weight = settings.mixing.weight(
+            EdgeEnd(own_degree, current.device_status), EdgeEnd(peer_degree, header.device_status)
+        )
+        if weight == 0.0 and not uses_all:
+            unused.add(header.sender)
+            continue
+        weighted.append(
+            WeightedUpdate(
+                header.sender,
+                header.round,
+                SharedModel(align(update), header.age, header.mass),
+                discount * weight,
+                header.samples,
+                t - header.sent_at,
+            )
+        )
+    return weighted, unused
+
+
+def collect_teachers(
+    updates: Iterable[WeightedUpdate], ranges: Ranges, vector: Vector
+) -> list[Teacher]:
+    """Return the newest model of each sender as a teacher.
+
+    Args:
+        updates: updates received since the last fit
+        ranges: elements of the model that the updates contain
+        vector: parameters of the receiver, which fill all other elements
+    """
+    latest = {
+        update.sender: update
+        for update in sorted(updates, key=lambda update: (update.sender, update.round))
+    }
+    return [
+        Teacher(
+            sender,
+            scatter_ranges(vector, ranges, update.model.vector),
+            update.weight,
+            update.samples,
+        )
+        for sender, update in sorted(latest.items())
+    ]
+
+
+def find_missed_round(
+    waiting: Iterable[ReceivedUpdate], current: RoundState, limit: int
+) -> int | None:
+    """Return the round that a twin joins if none of its partners waited for it, else None.
+
+    It was away, or is slow, so that they had closed its round when its frames arrived. The round is
+    the newest that it has heard of, up to `limit`.
+    """
+    waiting = [update for update in waiting if current.number <= update.header.round <= limit]
+    if not current.expected_senders or any(is_edge_active(update, current) for update in waiting):
+        return None
+    return max(
+        (
+            header.round
+            for header in (update.header for update in waiting)
+            if header.round > current.number
+            or header.closes < current.arrival_times.get(header.sender, math.inf)
+        ),
+        default=None,
+    )
+
+
+def is_edge_active(update: ReceivedUpdate, current: RoundState) -> bool:
+    """Return whether both frames of an edge arrived before the deadline of their receiver.
+
+    Both ends come to the same result, so the mixing matrix W stays symmetric.
+    """
+    header = update.header
+    if (
+        header.round != current.number
+        or update.arrived_at > current.closes
+        or header.sender not in current.expected_senders
+    ):
+        return False
+    return current.directed or current.arrival_times[header.sender] <= header.closes

@@ -1,0 +1,104 @@
+"""The privacy that a twin has spent: every noisy step that reached its model, in all its lives."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pftl.atomic_write import make_private_folder, write_atomically
+from p2pftl.errors import CheckpointError
+from p2pftl.events import PrivacySpent
+from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState
+from p2pftl.learning.privacy.accounting import round_up
+from p2pftl.learning.privacy.settings import GaussianMechanism, count_steps
+from p2pftl.params import Vector
+
+if TYPE_CHECKING:
+    from p2pftl.tasks.local_task import LocalTask
+
+
+@dataclass
+class PrivacyLedger:
+    """Lets a twin train by DP-SGD as long as its budget lasts.
+
+    Attributes:
+        task: what the twin learns
+        mechanism: units, sampling rate, clip and noise
+        steps_per_crash: most steps that the twin can take after its last saved state
+        file: holds `steps` as well, written before a model is sent; None for seeded noise. A run
+            that continues from a checkpoint repeats rounds: with seeded noise to the bit, which
+            reveals nothing new, but with the system's noise they count again.
+        steps: steps spent; never falls
+
+    Raises:
+        CheckpointError: E511 if `file` is damaged
+    """
+
+    task: LocalTask
+    mechanism: GaussianMechanism
+    steps_per_crash: int
+    file: Path | None = None
+    steps: int = field(default=0, init=False)
+    _unpaid: int | None = field(default=None, init=False)  # steps of the fit under way
+
+    def __post_init__(self) -> None:
+        if self.file is None or not self.file.exists():
+            return
+        try:
+            self.steps = int(self.file.read_text(encoding="ascii"))
+        except (OSError, ValueError):
+            problem, fix = "the privacy spent cannot be read", "restore the file, or start anew"
+            raise CheckpointError("E511", problem, where=str(self.file), fix=fix) from None
+
+    def restore(self, steps: int, crashes: int) -> None:
+        """Continue from a saved state.
+
+        Args:
+            steps: steps spent when it was saved
+            crashes: crashes since; before each, neighbours may have got models that are lost here
+        """
+        self.steps = max(self.steps, steps + crashes * self.steps_per_crash)
+
+    def fit(
+        self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
+    ) -> FitResult | None:
+        """Train as `Task.fit` does; None if the budget is too small for that. Call `charge` next.
+
+        Raises:
+            FitDiverged: E340
+            ScenarioError: E167
+        """
+        task = self.task
+        steps = count_steps(task.samples, task.recipe, task.training_plan(round, data))
+        self._unpaid = steps if self.mechanism.allows_steps(self.steps + steps) else 0
+        if not self._unpaid:
+            return None
+        return task.fit_privately(vector, round, data, optimizer_state, self.mechanism, self.steps)
+
+    def charge(self, t: float, round: int) -> list[PrivacySpent]:
+        """Count the steps of the last fit, before its result is used; return its event, if any.
+
+        Raises:
+            CheckpointError: E509 if `file` cannot be written
+        """
+        if self._unpaid is None:
+            return []
+        steps, self._unpaid = self._unpaid, None
+        self.steps += steps
+        if self.file is not None:
+            try:
+                make_private_folder(self.file.parent)
+                write_atomically(self.file, f"{self.steps}\n", durable=True)
+            except OSError as error:
+                problem = f"the privacy spent cannot be written (errno {error.errno})"
+                raise CheckpointError("E509", problem, fix="free some space") from None
+        spent = PrivacySpent(
+            t=t,
+            twin=self.task.name,
+            round=round,
+            steps=self.steps,
+            epsilon=round_up(self.mechanism.compute_epsilon(self.steps)),
+            exhausted=not steps,
+        )
+        return [spent]

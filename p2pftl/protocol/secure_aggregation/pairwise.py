@@ -1,0 +1,187 @@
+"""Pairwise masks: a receiver learns the weighted sum of its neighbours' values, and no single one.
+
+Each pair of senders derives one random stream from its X25519 keys. One adds it and the other
+subtracts it, modulo 2^64, so all streams cancel in the sum (Bonawitz et al. 2017, section 4). The
+streams depend on the whole *view*: who is in the sum, with which values and weights. They cancel
+only if every member answers that very view, and no key or seed is ever revealed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import struct
+from collections.abc import Collection, Sequence
+from dataclasses import astuple, dataclass
+from typing import Annotated, ClassVar
+
+import msgpack
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Interval
+from cryptography.hazmat.primitives.ciphers import Cipher
+from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
+
+from p2pftl.errors import FrameError
+from p2pftl.params import Ranges, Vector
+from p2pftl.protocol.interfaces import DecodedPayload
+from p2pftl.protocol.security.keys import ParticipantKeys
+
+Words = npt.NDArray[np.uint64]
+
+FRACTION_BITS = 32
+MAX_MAGNITUDE = 2.0**30
+"""Largest value that can be sent: weights add up to at most 1, so no sum leaves 63 bits."""
+MAX_MEMBERS = 128
+"""Largest number of senders in one sum: their view fits into the frames of any model."""
+NONCE_BYTES = 16
+MEMBER_FORMAT = struct.Struct(f">I{NONCE_BYTES}sd")  # place among all twins, nonce, weight
+STREAM_CHUNK = 16_384  # words: zeros, stream and values fit into the cache of a core
+
+
+@dataclass(frozen=True)
+class Masks:
+    """Pairwise masks: a twin gets only the weighted sum of its neighbours' models.
+
+    Attributes:
+        k: least number of neighbours in a sum; with fewer the twin keeps its own model
+        weight_ratio: a neighbour counts towards k only if the largest weight in the sum is at most
+            this many times its own; else the sum would be nearly a single model
+    """
+
+    k: Annotated[int, Interval(ge=2, le=MAX_MEMBERS)] = 3
+    weight_ratio: Annotated[float, Interval(ge=1, le=1000)] = 10.0
+
+    def find_problem(self, weights: Collection[float]) -> str:
+        """Return why a sum with these weights would not hide its members, or ""."""
+        if len(weights) < self.k:
+            return "too few neighbours"
+        ordered = sorted(weights, reverse=True)
+        return "unequal weights" if ordered[0] > self.weight_ratio * ordered[self.k - 1] else ""
+
+
+@dataclass(frozen=True)
+class Masked:
+    """The codec of all frames with masks: it encodes no values, and passes bytes on unread."""
+
+    partial: ClassVar[bool] = False
+
+    def encode(self, vector: Vector, last_sent: Vector | None = None) -> npt.NDArray[np.uint8]:
+        return np.empty(0, np.uint8)
+
+    def decode(self, payload: memoryview, size: int) -> DecodedPayload:
+        return DecodedPayload(np.empty(0, np.float32), raw=np.frombuffer(payload, np.uint8))
+
+
+@dataclass(frozen=True)
+class ViewMember:
+    """One sender in a sum.
+
+    Attributes:
+        name: name of the twin
+        nonce: random bytes that it drew for its values; other values have another nonce
+        weight: factor on its values
+    """
+
+    name: str
+    nonce: bytes
+    weight: float
+
+
+@dataclass(frozen=True)
+class View:
+    """Everything that the members of one sum must agree on.
+
+    Attributes:
+        receiver: name of the twin that gets the sum
+        round: round of the receiver
+        ranges: elements of the model that are summed
+        members: the senders, sorted by name
+    """
+
+    receiver: str
+    round: int
+    ranges: Ranges
+    members: tuple[ViewMember, ...]
+
+    @property
+    def digest(self) -> bytes:
+        """SHA-256 of the whole view."""
+        return hashlib.sha256(msgpack.packb(astuple(self))).digest()
+
+
+def pack_members(members: Sequence[ViewMember], everyone: Sequence[str]) -> bytes:
+    """Return the members of a view as the payload of a frame; `everyone` names all twins."""
+    return b"".join(
+        MEMBER_FORMAT.pack(everyone.index(member.name), member.nonce, member.weight)
+        for member in members
+    )
+
+
+def unpack_members(payload: bytes, everyone: Sequence[str]) -> tuple[ViewMember, ...]:
+    """Return the members that `pack_members` encoded.
+
+    Raises:
+        FrameError: E430 unless they are distinct twins, whose positive weights add up to at most 1
+    """
+    count, rest = divmod(len(payload), MEMBER_FORMAT.size)
+    if rest or not 0 < count <= MAX_MEMBERS:
+        raise FrameError("E430", "a view of an impossible length")
+    places, nonces, weights = zip(*MEMBER_FORMAT.iter_unpack(payload), strict=True)
+    if list(places) != sorted(set(places)) or places[-1] >= len(everyone):
+        raise FrameError("E430", "a view with unknown or repeated twins")
+    if not all(0 < weight <= 1 for weight in weights) or math.fsum(weights) > 1 + 1e-9:
+        raise FrameError("E430", "a view with impossible weights")
+    return tuple(map(ViewMember, (everyone[place] for place in places), nonces, weights))
+
+
+def fits_fixed_point(vector: Vector) -> bool:
+    """Return whether all values are finite and small enough for `encode_fixed_point`."""
+    return bool(np.abs(vector).max(initial=0.0) <= MAX_MAGNITUDE)
+
+
+def encode_fixed_point(vector: Vector, weight: float) -> Words:
+    """Return round(2^32 weight vector) modulo 2^64, followed by a check word of 0."""
+    words = np.zeros(len(vector) + 1, np.int64)
+    scaled = np.multiply(vector, weight * 2.0**FRACTION_BITS, dtype=np.float64)
+    words[:-1] = np.rint(scaled, out=scaled)
+    return words.view(np.uint64)
+
+
+def mask_values(vector: Vector, view: View, keys: ParticipantKeys) -> Words:
+    """Return a member's weighted values in fixed point, hidden by one mask per other member.
+
+    Args:
+        vector: its values, float32 [n], for which `fits_fixed_point` holds
+        view: the sum that they go into
+        keys: keys of the member
+
+    Returns:
+        n + 1 words, each uniformly distributed for whoever lacks one of the pairwise keys.
+    """
+    weights = {member.name: member.weight for member in view.members}
+    words = encode_fixed_point(vector, weights.pop(keys.name))
+    context = b"mask" + view.digest
+    for peer in weights:
+        key = keys.derive_pairwise_key(peer, context)
+        _apply_stream(words, key, np.add if keys.name < peer else np.subtract)
+    return words
+
+
+def decode_sum(total: Words) -> npt.NDArray[np.float64] | None:
+    """Return the weighted sum from the sum of all members' words; None if masks are left in it.
+
+    Each element is within 2^-33 per member of the exact sum.
+    """
+    if total[-1]:
+        return None
+    return total[:-1].view(np.int64).astype(np.float64) * 2.0**-FRACTION_BITS
+
+
+def _apply_stream(words: Words, key: bytes, operation: np.ufunc) -> None:
+    # The nonce may be 0, because each key makes one stream only.
+    encryptor = Cipher(ChaCha20(key, bytes(16)), mode=None).encryptor()
+    zeros = memoryview(bytes(8 * min(len(words), STREAM_CHUNK)))
+    for start in range(0, len(words), STREAM_CHUNK):
+        part = words[start : start + STREAM_CHUNK]
+        operation(part, np.frombuffer(encryptor.update(zeros[: part.nbytes]), "<u8"), out=part)

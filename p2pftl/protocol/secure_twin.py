@@ -1,0 +1,371 @@
+"""A twin that sends its model only under pairwise masks, and receives only sums.
+
+After its fit a twin sends a header without values. Where a plain twin would merge, it then asks:
+
+    roll_call  ->  who is still there?
+               <-  present: the nonce of my values
+    view       ->  these members, with these weights
+               <-  masked: my weighted values, under masks that depend on this view
+
+So dropouts are left out before any value is sent, and nothing has to be unmasked afterwards. If too
+few neighbours are in time, all partners are called, and the sum takes their newest values.
+
+A sender gives the same values to a receiver in one view only. If a member fails after the view, the
+sum is given up: a smaller one would, together with the member's late frame, show its values.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl import events
+from p2pftl.errors import FrameError
+from p2pftl.params import count_elements
+from p2pftl.protocol.checkpoint import EMPTY_VECTOR
+from p2pftl.protocol.event_queue import QueueEventKind, StepResult
+from p2pftl.protocol.interfaces import SharedModel, WeightedUpdate
+from p2pftl.protocol.merging import build_merged_event
+from p2pftl.protocol.messaging import (
+    RoundState,
+    draft_frame_header,
+    find_round_partners,
+    number_frame,
+)
+from p2pftl.protocol.secure_aggregation.pairwise import (
+    View,
+    ViewMember,
+    decode_sum,
+    fits_fixed_point,
+    mask_values,
+    pack_members,
+    unpack_members,
+)
+from p2pftl.protocol.secure_state import (
+    PRESENT_FORMAT,
+    Offer,
+    PendingSum,
+    read_present,
+    weight_announced,
+)
+from p2pftl.protocol.transport.mailbox import ReceivedUpdate
+from p2pftl.protocol.transport.messages import MASK_KINDS, FrameHeader, hash_payload
+from p2pftl.protocol.transport.value_checks import clip_variances
+from p2pftl.protocol.twin import NO_PAYLOAD, Twin
+from p2pftl.strategies.codecs import Bytes
+
+KEPT_OFFERS = 3  # rounds; a receiver that is further behind finds only newer values
+MAX_LAG = 2  # rounds by which values may be older than the sum that they fill up
+ROLL_CALL_TRIES = 3
+LAST_ROUND_CALLS = 8  # no later sum makes up for the last one, and nobody waits for the twin
+SMALL_FRAME_BYTES = 2000
+TRIES_PER_DEADLINE = 4
+VIEW_TRIES = 2 * TRIES_PER_DEADLINE  # masked values are twice as large as plain ones
+
+
+class MaskedTwin(Twin):
+    """A `Twin` for settings with masks. Its aggregator must be linear, and its pace in lockstep."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        assert self.settings.masks is not None
+        self.masks = self.settings.masks
+        self._deadline = self.settings.pace.closing_time(0.0, all_received=False)
+        self.offers: list[Offer] = []  # the newest first
+        self.pending_sum: PendingSum | None = None
+        self.repeated_rounds = 0
+
+    def restore(self, saved: bytes | memoryview, incarnation: int) -> None:
+        super().restore(saved, incarnation)
+        # It may compute the same values again, and has forgotten which views it answered.
+        self.repeated_rounds = self.settings.saved_every
+
+    def save_checkpoint(self) -> dict[str, Any]:
+        state = (self.offers, self.pending_sum, self.repeated_rounds)
+        return super().save_checkpoint() | {"masks": state}
+
+    def load_checkpoint(self, saved: Mapping[str, Any]) -> StepResult:
+        self.offers, self.pending_sum, self.repeated_rounds = saved["masks"]
+        return super().load_checkpoint(saved)
+
+    def _build_step_result(self, *, round_done: bool) -> StepResult:
+        # It answers at once, even after its last round.
+        step = super()._build_step_result(round_done=round_done)
+        return replace(step, earliest_send=step.next_event_at, reaction_time=0.0)
+
+    def _check_update(self, update: ReceivedUpdate) -> None:
+        header, size = update.header, len(update.payload.raw)
+        sizes = {"present": PRESENT_FORMAT.size, "masked": 8 * count_elements(header.ranges) + 8}
+        if header.kind == "view":
+            self._read_view(update)
+        elif size != sizes.get(header.kind, 0) and not header.withheld:
+            raise FrameError("E414", f"payload of {size} bytes does not fit its kind")
+        elif header.kind not in MASK_KINDS:
+            super()._check_update(update)
+        elif header.kind != "roll_call" and not self._is_awaited(header):
+            raise FrameError("E409", "no sum waits for it")
+
+    def _use_update(self, t: float, update: ReceivedUpdate) -> None:
+        match update.header.kind:
+            case "roll_call":
+                self._answer_roll_call(t, update.header)
+            case "view":
+                self._answer_view(t, update)
+            case "present" | "masked":
+                self._take_answer(t, update)
+            case _:
+                super()._use_update(t, update)
+
+    # ------------------------------------------------------------------ as a sender
+
+    def _send_to_partners(self, t: float, receivers: tuple[str, ...]) -> dict[str, float]:
+        current, shared = self._get_current_round(), self.shared_model
+        reason = ""
+        if self.repeated_rounds:
+            reason = "it may have sent the same values before its crash"
+        elif not fits_fixed_point(shared.vector):
+            reason = "its values are too large for fixed point"
+        if reason and not current.sends_nothing:
+            current.receives_only = True
+            self._add_event(
+                events.OfferWithheld(t=t, twin=self.name, round=current.number, reason=reason)
+            )
+        if current.sends_nothing:
+            return super()._send_to_partners(t, receivers)
+        header = self._build_header("update", t, NO_PAYLOAD, shared.age, shared.mass)
+        self.offers = [Offer(header, shared.vector, receivers), *self.offers][:KEPT_OFFERS]
+        return self._send_to_each(header, NO_PAYLOAD, receivers)
+
+    def _answer_roll_call(self, t: float, call: FrameHeader) -> None:
+        """Name the values of the caller's round, else the newest, unless the caller had them."""
+        offer = next((one for one in self.offers if one.header.round == call.round), None)
+        offer = offer or next(iter(self.offers), None)
+        if offer and offer.is_open_to(call.sender) and offer.header.round >= call.round - MAX_LAG:
+            payload = PRESENT_FORMAT.pack(offer.nonce, offer.header.sent_at)
+            self._reply(t, "present", call, offer.header, np.frombuffer(payload, np.uint8))
+            return
+        # Never in the caller's round: this twin's signature would prove that it has reached it.
+        absent = RoundState(max(0, self.completed - 1), 0, False, receives_only=True)
+        layout = self.task.layout.digest
+        header = draft_frame_header(
+            "present", t, absent, self.settings, layout, (), NO_PAYLOAD, 0, 0
+        )
+        self._reply(t, "present", call, header, NO_PAYLOAD)
+
+    def _read_view(self, request: ReceivedUpdate) -> tuple[View, Offer]:
+        """Return the view that a frame asks for and its offer, or raise a FrameError."""
+        header = request.header
+        members = unpack_members(request.payload.raw.tobytes(), self.settings.everyone)
+        view = View(header.sender, header.round, header.ranges, members)
+        nonces = {member.name: member.nonce for member in members}
+        offer = next((one for one in self.offers if one.nonce == nonces.get(self.name)), None)
+        if offer is None:
+            raise FrameError("E409", "the values that it asks for are gone")
+        offer.check_view(
+            view, self.world.topology.in_neighbours(view.receiver, view.round), self.masks
+        )
+        return view, offer
+
+    def _answer_view(self, t: float, request: ReceivedUpdate) -> None:
+        view, offer = self._read_view(request)
+        if view.receiver in offer.delivered:
+            return
+        offer.views[view.receiver] = view.digest
+        words = mask_values(offer.vector, view, self.keys).astype("<u8", copy=False)
+        if self._reply(t, "masked", request.header, offer.header, words.view(np.uint8)):
+            offer.delivered.add(view.receiver)
+        if offer.delivered == set(offer.receivers):
+            offer.vector = EMPTY_VECTOR
+
+    def _reply(
+        self, t: float, kind: str, request: FrameHeader, draft: FrameHeader, payload: Bytes
+    ) -> bool:
+        """Answer a request; return False if the answer is lost."""
+        header = replace(
+            draft,
+            kind=kind,
+            sender=self.name,
+            incarnation=self.incarnation,
+            sent_at=t,
+            closes=t,
+            reply_to=number_frame(request.incarnation, request.seq),
+            sha256=hash_payload(payload),
+        )
+        return bool(self._send_to_each(header, payload, (request.sender,)))
+
+    # ------------------------------------------------------------------ as a receiver
+
+    def _merge(self, t: float) -> None:
+        current = self._get_current_round()
+        announced = [
+            update
+            for update in self._take_updates()
+            if update.header.ranges in ((), self.shared_ranges)
+        ]
+        pending = self.pending_sum = PendingSum(announced)
+        if current.withheld or not self.settings.has_exchange(current.number):
+            self._end_round(t, pending, {})
+            return
+        _, weights = self._compute_weights(weight_announced(announced, current, self.settings, t))
+        if self.masks.find_problem(weights.values()):
+            self._call_all_partners(t, pending)
+        else:
+            self._start_request(t, pending, set(weights))
+
+    def _merge_if_ready(self, t: float, *, frame_arrived: bool = False) -> None:
+        pending = self.pending_sum
+        if pending is None:
+            super()._merge_if_ready(t, frame_arrived=frame_arrived)
+        elif frame_arrived or t < pending.until:
+            return
+        elif not pending.silent:
+            self._call_all_partners(t, pending)
+        elif pending.tries < (VIEW_TRIES if pending.view else ROLL_CALL_TRIES):
+            self._send_request(t, pending)
+        elif pending.view:
+            self._give_up_sum(t, pending, "a member fell silent")
+        else:
+            self._end_roll_call(t, pending)
+
+    def _call_all_partners(self, t: float, pending: PendingSum) -> None:
+        number = self._get_current_round().number
+        senders = find_round_partners(self.world.topology, self.settings, self.name, number)[1]
+        pending.calls_to_all, pending.present = pending.calls_to_all + 1, {}
+        if len(senders) < self.masks.k:
+            self._give_up_sum(t, pending, "too few neighbours")
+        else:
+            self._start_request(t, pending, set(senders))
+
+    def _end_roll_call(self, t: float, pending: PendingSum) -> None:
+        current = self._get_current_round()
+        _, weights = self._compute_weights(pending.weight_members(current, self.settings, t))
+        problem = self.masks.find_problem(weights.values())
+        is_last = not self.settings.has_exchange(current.number + 1)
+        if problem and not pending.calls_to_all:
+            self._call_all_partners(t, pending)
+        elif problem and pending.calls_to_all < LAST_ROUND_CALLS and is_last:
+            pending.silent = set()
+            self._wake_at(t + self._deadline / 2, pending)
+        elif problem:
+            self._give_up_sum(t, pending, problem)
+        else:
+            members = tuple(
+                ViewMember(name, read_present(pending.present[name])[0], weights[name])
+                for name in sorted(weights)
+            )
+            pending.view = View(self.name, current.number, self.shared_ranges, members)
+            pending.total = np.zeros(len(self.shared_model.vector) + 1, np.uint64)
+            self._start_request(t, pending, set(weights))
+
+    def _start_request(self, t: float, pending: PendingSum, names: set[str]) -> None:
+        pending.silent, pending.tries = names, 0
+        pending.first_request = number_frame(self.incarnation, self.seq + 1)
+        self._send_request(t, pending)
+
+    def _send_request(self, t: float, pending: PendingSum) -> None:
+        current, names = self._get_current_round(), tuple(sorted(pending.silent))
+        kind, payload = "roll_call", NO_PAYLOAD
+        # A roll call is short, so that those who answer are still there for the view.
+        wait = 1.5 * max(map(self._estimate_round_trip, names))
+        if pending.view:
+            members = pack_members(pending.view.members, self.settings.everyone)
+            kind, payload = "view", np.frombuffer(members, np.uint8)
+            wait = max(wait, self._deadline / TRIES_PER_DEADLINE)
+        about, layout = RoundState(current.number, 0, False, closes=t), self.task.layout.digest
+        draft = draft_frame_header(
+            kind, t, about, self.settings, layout, self.shared_ranges, payload, 0.0, 1.0
+        )
+        self._send_to_each(
+            replace(draft, sender=self.name, incarnation=self.incarnation), payload, names
+        )
+        pending.tries += 1
+        self._wake_at(t + wait, pending)
+
+    def _wake_at(self, t: float, pending: PendingSum) -> None:
+        pending.until = t
+        self.event_queue.push(t, QueueEventKind.DEADLINE, self._get_current_round().number)
+
+    def _estimate_round_trip(self, peer: str) -> float:
+        """Return the longest time for a small frame to `peer` and back if nothing is wrong, s."""
+        links = (self.world.link(self.name, peer), self.world.link(peer, self.name))
+        delays = (one.latency + one.jitter + SMALL_FRAME_BYTES / one.bandwidth for one in links)
+        return sum(delays) + 1e-3  # also on a link without any delay
+
+    def _is_awaited(self, answer: FrameHeader) -> bool:
+        pending = self.pending_sum
+        return (
+            pending is not None
+            and answer.kind == ("masked" if pending.view else "present")
+            and answer.sender in pending.silent
+            and answer.reply_to >= pending.first_request
+            and (pending.view is None or answer.ranges == self.shared_ranges)
+        )
+
+    def _take_answer(self, t: float, answer: ReceivedUpdate) -> None:
+        pending, header = self.pending_sum, answer.header
+        assert pending is not None
+        pending.silent.remove(header.sender)
+        if pending.total is not None:
+            pending.total += answer.payload.raw.view("<u8")
+            if not pending.silent:
+                self._merge_sum(t, pending, decode_sum(pending.total))
+            return
+        is_in_time = pending.calls_to_all or header.round == self._get_current_round().number
+        if is_in_time and not header.withheld and header.ranges == self.shared_ranges:
+            pending.present[header.sender] = answer
+        if not pending.silent:
+            self._end_roll_call(t, pending)
+
+    def _merge_sum(
+        self, t: float, pending: PendingSum, total: npt.NDArray[np.float64] | None
+    ) -> None:
+        if total is None:
+            self._give_up_sum(t, pending, "masks did not cancel")
+            return
+        assert pending.view is not None
+        current = self._get_current_round()
+        merged, _ = self._compute_weights(pending.weight_members(current, self.settings, t))
+        # Those that are in the sum: an aggregator may give others by now, as updates grow stale.
+        weights = {member.name: member.weight for member in pending.view.members}
+        own_weight = max(0.0, 1.0 - math.fsum(weights.values()))
+        total += np.multiply(self.shared_model.vector, own_weight, dtype=np.float64)
+        vector = clip_variances(total.astype(np.float32), self.task.layout, self.shared_ranges)
+        self.shared_model = replace(merged, vector=vector)
+        self.model = self.model.replace_ranges(self.shared_ranges, vector)
+        self._add_event(
+            events.SumUnmasked(t=t, twin=self.name, round=current.number, members=len(weights))
+        )
+        self._end_round(t, pending, weights)
+
+    def _give_up_sum(self, t: float, pending: PendingSum, reason: str) -> None:
+        number, silent = self._get_current_round().number, tuple(sorted(pending.silent))
+        self._add_event(
+            events.SumGivenUp(t=t, twin=self.name, round=number, reason=reason, silent=silent)
+        )
+        self._end_round(t, pending, {})
+
+    def _end_round(self, t: float, pending: PendingSum, weights: dict[str, float]) -> None:
+        current = self._get_current_round()
+        present = pending.weight_members(current, self.settings, t)
+        merged = [update for update in present if update.sender in weights]
+        heard = {update.header.sender for update in pending.announced}
+        self.last_merged.update(dict.fromkeys(weights, current.number))
+        self._add_event(build_merged_event(t, self.name, current, weights, None, merged, heard))
+        # announcements that came during the roll call would pull the twin back into this round
+        self.mailbox.take(lambda update: update.header.round <= current.number)
+        self.pending_sum = None
+        self.repeated_rounds = max(0, self.repeated_rounds - 1)
+        self._finish_round(t, len(merged))
+
+    def _compute_weights(
+        self, updates: list[WeightedUpdate]
+    ) -> tuple[SharedModel, dict[str, float]]:
+        """Merge models without values: a linear aggregator gives its weights and its new state."""
+        own = replace(self.shared_model, vector=EMPTY_VECTOR)
+        merged, weights = self.settings.aggregator.merge(own, updates) if updates else (own, {})
+        return merged, {name: weight for name, weight in weights.items() if weight > 0}

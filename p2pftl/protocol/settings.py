@@ -1,0 +1,132 @@
+"""Protocol settings that all participants of a run share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from p2pftl.learning.distillation.interfaces import DistillationPolicy
+from p2pftl.metrics import MetricSet
+from p2pftl.params import ParameterLayout
+from p2pftl.protocol.interfaces import Aggregator, Codec, Gate, Mixing, Pace, Partners
+from p2pftl.protocol.secure_aggregation.pairwise import Masked, Masks
+from p2pftl.protocol.transport.messages import MASK_KINDS, FrameExpectation
+from p2pftl.strategies.codecs import Dense
+from p2pftl.strategies.pace import Synchronous
+from p2pftl.world.topology import CLOUD
+
+
+@dataclass(frozen=True)
+class CloudSettings:
+    """Timing of the exchange with the cloud.
+
+    Attributes:
+        every: rounds between two uploads of a twin
+        wait: time that a twin waits for the answer, virtual s
+        deadline: time from the first upload to the cloud's answer if some uploads are missing,
+            virtual s
+    """
+
+    every: int
+    wait: float
+    deadline: float
+
+
+@dataclass(frozen=True)
+class ProtocolSettings:
+    """Protocol settings of a run, the same for all participants.
+
+    Attributes:
+        run: identifier of the run, part of every frame
+        seed: seed of the run
+        rounds: number of rounds
+        fine_tune: number of rounds at the end without exchange
+        everyone: names of all twins, sorted
+        aggregator: merges the models of peers
+        codec: encodes the shared values of a model
+        mixing: weights the updates of peers
+        pace: decides how long a twin waits for its peers
+        partners: chooses the peers that a twin sends to
+        cloud: timing of the exchange with the cloud, None without a cloud
+        knowledge: distils from received models, None without distillation
+        gate: measures the gain of each received update and may reject it, None without a gate
+        screen: whether implausible models are refused before a merge
+        evaluate: number of rounds from one evaluation of the models to the next
+        seconds_per_sample: training time per sample for a twin of speed 1, virtual s
+        save_predictions: whether to record the predictions for each test image after the last round
+        metrics: metrics of the task
+        keep_best: whether each twin keeps its best model besides the current one
+        seal: whether frames are encrypted
+        masks: pairwise masks on all values that twins send, None without
+        saved_every: number of rounds from one saved state of a twin to the next
+        max_samples: most training samples that each twin can have; no limit for others
+    """
+
+    run: str
+    seed: int
+    rounds: int
+    everyone: tuple[str, ...]
+    aggregator: Aggregator
+    codec: Codec
+    mixing: Mixing
+    pace: Pace
+    partners: Partners
+    cloud: CloudSettings | None = None
+    knowledge: DistillationPolicy | None = None
+    gate: Gate | None = None
+    screen: bool = False
+    evaluate: int = 1
+    seconds_per_sample: float = 0.05
+    save_predictions: bool = False
+    metrics: MetricSet = field(default_factory=MetricSet)
+    keep_best: bool = True
+    fine_tune: int = 0
+    seal: bool = False
+    masks: Masks | None = None
+    saved_every: int = 1
+    max_samples: Mapping[str, int] = field(default_factory=dict)
+
+    def can_have_samples(self, twin: str, samples: int) -> bool:
+        """Return whether `twin` can have so many training samples; one without any says 1."""
+        return samples <= max(1, self.max_samples.get(twin, samples))
+
+    def has_exchange(self, round: int) -> bool:
+        """Return whether twins send and merge models in `round`."""
+        return round < self.rounds - self.fine_tune
+
+    def relative_fit_cost(self, teachers: int) -> float:
+        """Return the cost of a fit with `teachers` teachers relative to one without."""
+        return self.knowledge.relative_cost(teachers) if self.knowledge and teachers else 1.0
+
+    @cached_property
+    def twins(self) -> frozenset[str]:
+        """Names of all twins."""
+        return frozenset(self.everyone)
+
+    @cached_property
+    def witnesses(self) -> int:
+        """Number of twins that must confirm the round that another claims; at most all others."""
+        wanted = self.pace.witnesses if isinstance(self.pace, Synchronous) else 1
+        return max(1, min(wanted, len(self.everyone) - 2))
+
+    @cached_property
+    def peers(self) -> frozenset[str]:
+        """Names of all participants that may send a frame."""
+        return self.twins | ({CLOUD} if self.cloud else frozenset())
+
+    @cached_property
+    def codecs(self) -> Mapping[str, Codec]:
+        """Codec for each kind of frame.
+
+        Frames to and from the cloud contain all values, because the cloud has no earlier values to
+        fill gaps with.
+        """
+        if self.masks:
+            return dict.fromkeys(("update", *MASK_KINDS), Masked())
+        complete = Dense() if self.codec.partial else self.codec
+        return {"update": self.codec, "upload": complete, "answer": complete}
+
+    def frame_expectation(self, me: str, layout: ParameterLayout) -> FrameExpectation:
+        """Return what participant `me` accepts."""
+        return FrameExpectation(self.run, me, self.peers, self.codecs, layout)

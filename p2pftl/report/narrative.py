@@ -1,0 +1,478 @@
+"""Sentences about a run: its setup, its results, its incidents and their consequences."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Set
+from typing import Any
+
+from p2pftl.metrics import Metric
+from p2pftl.results.formatting import (
+    format_bytes,
+    format_count,
+    format_metric,
+    format_seconds,
+    format_times,
+)
+from p2pftl.results.history import IncidentSpan, RunHistory
+from p2pftl.results.run_state import CLOUD
+from p2pftl.results.summary import SummaryDict, read_metrics
+from p2pftl.tasks.interfaces import join_names
+
+NUMBER_WORDS = (
+    "no",
+    "one",
+    "two",
+    "three",
+    "four",
+    "five",
+    "six",
+    "seven",
+    "eight",
+    "nine",
+    "ten",
+    "eleven",
+    "twelve",
+)
+
+
+def describe_setup(history: RunHistory) -> str:
+    """Describe the twins, the model, the data and the exchange."""
+    plan = history.last_state.plan
+    if plan is None:
+        return "The plan of this run was not recorded."
+    facts = plan.facts
+    data, model = facts.get("data", {}), facts.get("model", {})
+    kind = ("synthetic " if plan.synthetic else "") + _DATA_PHRASES.get(
+        data.get("use", ""), "images"
+    )
+    count = len(history.last_state.rows)
+    who = "twin of a CT scanner" if count == 1 else "twins of CT scanners"
+    first = f"{spell_number(count).capitalize()} {who} trained {_describe_model(model)} on {kind}"
+    goal = plan.goal and f" {plan.goal}"
+    if count == 1 and not facts.get("cloud"):
+        return f"{first}{goal}, alone for {format_count(history.last_state.rounds, 'round')}."
+    return f"{first}{goal}, each on its own studies only. {_describe_exchange(history, facts)}"
+
+
+def describe_attacks(facts: Mapping[str, Any], suspects: Set[str]) -> str:
+    """Describe who lies and how, and who was noticed; "" if the scenario scripts no attack."""
+    if "attacks" not in facts:
+        return ""
+    script, liars = "; ".join(facts["attack_script"]), facts["attacks"].keys()
+    noticed, unnoticed = join_names(sorted(liars & suspects)), join_names(sorted(liars - suspects))
+    outcome = f"Nobody suspected {unnoticed}"
+    if noticed:
+        outcome = f"The others suspected {noticed}" + (f", not {unnoticed}" if unnoticed else "")
+    return f"As scripted, {script}. {outcome}. Means and curves are those of the honest twins."
+
+
+def describe_source_task(facts: Mapping[str, Any]) -> str:
+    """Describe the source task and what the twins took from it."""
+    kind = "synthetic images" if facts["synthetic"] else "images"
+    part = "body and head of" if facts["head"] else "the body of"
+    model = (
+        "the mean of the models" if facts["model"] == "mean" else f"the model of {facts['model']}"
+    )
+    first = (
+        f"All twins started from {part} {model} of {facts['name']}, a source task that was run"
+        " before"
+    )
+    setting = (
+        f"{format_count(facts['twins'], 'twin')}, {facts['images']} {kind} of"
+        f" {join_names(facts['classes'])}, {format_count(facts['rounds'], 'round')}"
+    )
+    value = facts.get("value")
+    end = (
+        f", at the end {format_metric(value)} {facts['metric']} on its own test set"
+        if value is not None
+        else ""
+    )
+    return f"{first}: {setting}{end}."
+
+
+def describe_outcome(document: SummaryDict) -> str:
+    """Describe the test scores, with and without exchange."""
+    lead = read_metrics(document).leading
+    value = document["mean"].get(lead.key)
+    if value is None:
+        return "No twin was scored on the test set."
+    twins = "honest twins" if document.get("liars") else "twins"
+    words = (
+        f"At the end the mean test {lead.title} of the {twins} is"
+        f" {format_metric_value(lead, value)}{_describe_other_tests(document)}"
+    )
+    worst = document.get("worst")
+    if worst and len(document["twins"]) > 1:
+        weakest = format_metric_value(lead, document["twins"][worst]["test"][lead.key])
+        words += f", that of the weakest, {worst}, {weakest}"
+    control = document.get("control")
+    if not control or control["mean"].get(lead.key) is None:
+        return f"{words}.{_join_remarks(document)}"
+    margin, limits = control["margin"][lead.key], control["interval"][lead.key]
+    return words + (
+        ". The same run without any exchange reaches"
+        f" {format_metric_value(lead, control['mean'][lead.key])}."
+        f" {describe_margin(lead, margin, limits)}"
+    )
+
+
+def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) -> str:
+    """Describe the score of the cloud's own model, and the failures that explain it; "" if none."""
+    cloud, lead = document.get("cloud"), read_metrics(document).leading
+    if not cloud:
+        return ""
+    merges = f"merged {format_times(cloud['merges'])}" if cloud["merges"] else "never merged"
+    failures = [
+        span.start
+        for span in spans
+        if span.kind in ("outage", "crash") and CLOUD in span.twins and span.end is None
+    ]
+    words = []
+    if failures:
+        words.append(
+            f"The cloud failed at {format_seconds(min(failures))} of"
+            f" {format_seconds(document['virtual_seconds'])} and did not come back; it had"
+            f" {merges}."
+        )
+    elif cloud["missed"]:
+        words.append(
+            f"The cloud {merges}; twins went on without its answer {format_times(cloud['missed'])}."
+        )
+    if (score := (cloud.get("test") or {}).get(lead.key)) is not None:
+        model = (
+            "Its own model, as last tested before that," if failures else "The cloud's own model"
+        )
+        words.append(f"{model} reaches {format_metric_value(lead, score)}.")
+    return " ".join(words)
+
+
+def _describe_other_tests(document: SummaryDict) -> str:
+    """Return the results of the tests that do not lead: " (accuracy on own patients 71 %)"."""
+    parts = [
+        f"{metric.title} {format_metric_value(metric, value)}"
+        for metric in read_metrics(document).leading_on_all_tests[1:]
+        if (value := document["mean"].get(metric.key)) is not None
+    ]
+    return f" ({', '.join(parts)})" if parts else ""
+
+
+def _join_remarks(document: SummaryDict) -> str:
+    """Return the sentences that the task adds to the test scores of twins."""
+    tests = (twin["test"] for twin in document["twins"].values())
+    return "".join(f" {test['remark']}" for test in tests if "remark" in test)
+
+
+def describe_margin(metric: Metric, margin: float, confidence_interval: Any) -> str:
+    """Describe what exchange gained or cost.
+
+    Args:
+        metric: the metric
+        margin: mean difference, with exchange - without
+        confidence_interval: its (lower, upper) limits, None if unknown
+    """
+    factor, digits, unit = (100, 1, " percentage points") if metric.is_share else (1, 3, "")
+    span = (
+        f" (95 % interval {factor * confidence_interval[0]:+.{digits}f} to"
+        f" {factor * confidence_interval[1]:+.{digits}f})"
+        if confidence_interval
+        else ""
+    )
+    if confidence_interval and confidence_interval[0] <= 0 <= confidence_interval[1]:
+        return (
+            f"The difference of {factor * margin:+.{digits}f}{unit}{span} is not clearly"
+            " different from none."
+        )
+    verb = "brought" if metric.improvement(0.0, margin) > 0 else "cost"
+    return f"Exchange {verb} {factor * abs(margin):.{digits}f}{unit}{span}."
+
+
+def describe_caveats(document: SummaryDict) -> str:
+    """Describe the limits of the results, "" if there are none to mention."""
+    words = []
+    pairs = (document.get("control") or {}).get("pairs", 0)
+    if pairs > 1:
+        words.append(
+            f"The interval is over {format_count(pairs, 'twin')} of one seed; other seeds may"
+            " differ more."
+        )
+    if document.get("synthetic"):
+        words.append(
+            "The images are synthetic: these figures say how the method behaves, nothing about"
+            " patients."
+        )
+    return " ".join(words)
+
+
+def describe_incidents(
+    history: RunHistory, spans: list[IncidentSpan]
+) -> list[tuple[IncidentSpan, str]]:
+    """Describe every incident and its consequences."""
+    return [(span, describe_incident(history, span)) for span in spans]
+
+
+def describe_incident(history: RunHistory, span: IncidentSpan) -> str:
+    """Describe an incident and its consequences in a few sentences."""
+    until = span.end if span.end is not None else history.end_time
+    start = format_sentence(span.text)
+    if span.kind == "outage" and CLOUD in span.twins:
+        return f"{start} {_describe_cloud_outage(history, span.start, until)}"
+    if span.kind == "crash":
+        return f"{start} {_describe_revival(history, span)}"
+    results = [_describe_twin_result(history, name) for name in span.twins[:3]]
+    if span.kind == "outage":
+        return " ".join([start, _describe_twin_outage(history, span, until), *results])
+    if span.kind == "join":
+        return " ".join([start, *results])
+    if span.kind == "partition":
+        return f"{start} {_describe_partition(history, span, until)}"
+    return start
+
+
+def describe_traffic(history: RunHistory) -> str:
+    """Describe how many frames were sent, lost and refused."""
+    run_state = history.last_state
+    sent, lost, refused = run_state.frames_sent, run_state.frames_lost, run_state.frames_refused
+    if not sent:
+        return "No frame was sent."
+    words = f"{format_count(sent, 'frame')} ({format_bytes(run_state.bytes)})"
+    words += " was sent" if sent == 1 else " were sent"
+    if lost:
+        verb = "was" if lost == 1 else "were"
+        words += f"; {lost:,} ({100 * lost / sent:.1f} %) {verb} lost on the way"
+    else:
+        words += "; none was lost"
+    words += f" and {run_state.describe_refused_frames()}." if refused else "."
+    if lost or refused:
+        words += " The receivers merged what they had and went on."
+    return words
+
+
+def describe_scanners(history: RunHistory) -> str:
+    """Describe quarantines and services of the scanners and their effect on the learning.
+
+    Return "" if no twin has a device.
+    """
+    if not history.devices:
+        return ""
+    devices = history.devices.values()
+    quarantined = [name for name, device in sorted(history.devices.items()) if device.quarantines]
+    services = sum(len(device.services) for device in devices)
+    withheld = sum(len(device.withheld_updates) for device in devices)
+    left_out = sum(event.images for device in devices for event in device.study_withdrawals)
+    adapted = sum(len(device.adaptations) for device in devices)
+    if quarantined:
+        verb = "was" if len(quarantined) == 1 else "were"
+        words = f"{join_names(quarantined)} {verb} quarantined"
+    else:
+        words = "none was quarantined"
+    text = (
+        f"{format_count(len(devices), 'scanner')} worked behind the twins; {words}, with"
+        f" {format_count(services, 'service')} in all; {format_count(left_out, 'image')} left the"
+        f" training and validation sets and {format_count(withheld, 'update')} stayed with the"
+        " twin."
+    )
+    if adapted:
+        text += (
+            " After a change of protocol, a twin trained only its normalisation layers and its"
+            f" head, without its neighbours, in {format_count(adapted, 'round')}."
+        )
+    return text
+
+
+def describe_rejected_fits(history: RunHistory) -> str:
+    """Describe how many local fits gave no usable parameters, "" if none."""
+    if not history.rejected_fits:
+        return ""
+    fits = format_count(history.rejected_fits, "local fit")
+    return f"{fits} gave no usable parameters; the twin kept those it had."
+
+
+def format_incident_time(span: IncidentSpan) -> str:
+    """Return start and end of an incident, or "" if its text contains them already."""
+    if f"{span.start:.10g} s" in span.text:
+        return ""
+    return format_seconds(span.start) + (
+        f" to {format_seconds(span.end)}" if span.end is not None and span.end > span.start else ""
+    )
+
+
+def describe_run_status(document: SummaryDict) -> str:
+    """Describe how the run ended, "" if it ended normally."""
+    status, reasons = document["status"], document.get("reasons") or ()
+    why = f" {format_sentence('; '.join(reasons))}" if reasons else ""
+    if status == "interrupted":
+        return f"The run was interrupted: what follows is what was done until then.{why}"
+    if status == "failed":
+        return f"The run stopped before its end: what follows is what was done until then.{why}"
+    if document["degraded"]:
+        lost = [name for name, twin in document["twins"].items() if twin.get("state") == "lost"]
+        details = (
+            f" ({join_names(lost)} did not come back): its figures are those of the twins that"
+            " remain."
+            if lost
+            else "."
+        )
+        return f"The run finished, but its result is in doubt{details}{why}"
+    return ""
+
+
+def spell_number(count: int) -> str:
+    """Return numbers up to twelve as words."""
+    return NUMBER_WORDS[count] if count < len(NUMBER_WORDS) else f"{count:,}"
+
+
+def format_percent(value: float) -> str:
+    """Format a share from 0 to 1 in percent."""
+    return f"{100 * value:.1f} %"
+
+
+def format_metric_value(metric: Metric, value: float) -> str:
+    """Format a value of `metric` for a sentence."""
+    return format_percent(value) if metric.is_share else format_metric(value)
+
+
+def format_sentence(text: str) -> str:
+    """Add a full stop, and a capital letter unless the text begins with the name of a twin."""
+    text = text.strip().rstrip(".")
+    head = text.split(" ", 1)[0]
+    return (
+        text
+        if "-" in head or any(letter.isdigit() for letter in head)
+        else text[:1].upper() + text[1:]
+    ) + "."
+
+
+def _describe_model(model: Mapping[str, Any]) -> str:
+    name, parameters = model.get("backbone"), model.get("parameters")
+    facts = [name, f"{parameters:,} parameters" if isinstance(parameters, int) else ""]
+    return f"a network ({', '.join(filter(None, facts))})" if any(facts) else "a network"
+
+
+def _describe_exchange(history: RunHistory, facts: Mapping[str, Any]) -> str:
+    rounds = format_count(history.last_state.rounds, "round")
+    if facts.get("exchange") is False:
+        return f"Nothing was exchanged: every twin learnt alone for {rounds}."
+    policies = facts.get("policies", {})
+    topology = str(facts.get("topology", {}).get("kind") or "given").replace("_", " ")
+    partners = _PARTNER_PHRASES.get(
+        _get_policy_name(policies.get("partners")), "partners among the neighbours"
+    )
+    article = "an" if topology[:1] in "aeiou" else "a"
+    cloud = facts.get("cloud")
+    server = "" if cloud else ", without a server,"
+    words = (
+        f"They learnt from each other{server} over {article} {topology} topology: {rounds} of"
+        f" training and merging with {partners}"
+    )
+    if not cloud:
+        return words + "."
+    every = cloud.get("every")
+    return (
+        words
+        + f", and a cloud ({_get_policy_name(cloud)}) that averages all of them "
+        + (f"every {every} rounds." if every and every > 1 else "every round.")
+        + _describe_cloud_groups(history.last_state.cloud_groups)
+    )
+
+
+def _describe_cloud_groups(groups: Sequence[Sequence[str]]) -> str:
+    """Describe the groups of a cloud that can keep several models, "" for any other cloud."""
+    if not groups:
+        return ""
+    if len(groups) == 1:
+        return " It never split the twins: all ended with one model, as with plain averaging."
+    return (
+        f" It ended with {len(groups)} models: {'; '.join(', '.join(group) for group in groups)}."
+    )
+
+
+def _get_policy_name(policy: Any) -> str:
+    return str(policy.get("use", "")) if isinstance(policy, Mapping) else str(policy or "")
+
+
+def _describe_cloud_outage(history: RunHistory, start: float, until: float) -> str:
+    plan = history.last_state.plan
+    cloud = (plan.facts.get("cloud") if plan else None) or {}
+    wait = float(cloud.get("wait") or 0.0)
+    missed = [name for t, name in history.cloud_misses if start <= t <= until + wait]
+    next_merge = next((t for t in history.round_ends.get(CLOUD, []) if t >= until), None)
+    if missed:
+        words = (
+            f"{format_count(len(set(missed)), 'twin')} went on without its answer,"
+            f" {format_times(len(missed))} in all."
+        )
+    else:
+        words = "No twin had to go on without it."
+    if next_merge is not None:
+        words += f" It merged again at {format_seconds(next_merge)}."
+    return words
+
+
+def _describe_twin_outage(history: RunHistory, span: IncidentSpan, until: float) -> str:
+    """Describe how often the neighbours merged without the twins that were switched off."""
+    facts = history.last_state.plan.facts.get("twins", {}) if history.last_state.plan else {}
+    absent = set(span.twins)
+    neighbours = {peer for name in absent for peer in facts.get(name, {}).get("neighbours", ())}
+    receivers = (neighbours or set(history.last_state.rows)) - absent
+    count = sum(
+        1
+        for t, name, senders in history.merges
+        if span.start <= t <= until and name in receivers and not absent & senders
+    )
+    if count:
+        return f"Its neighbours merged {format_times(count)} without it."
+    return "No neighbour had to merge without it."
+
+
+def _describe_partition(history: RunHistory, span: IncidentSpan, until: float) -> str:
+    count = sum(1 for t, _, _ in history.merges if span.start <= t <= until)
+    return f"Every part went on by itself, with {format_count(count, 'merge')} meanwhile."
+
+
+def _describe_revival(history: RunHistory, span: IncidentSpan) -> str:
+    words = []
+    for name in span.twins:
+        revival = next(
+            (event for event in history.revivals if event.twin == name and event.t >= span.start),
+            None,
+        )
+        loss = next((event for event in history.lost_twins if event.twin == name), None)
+        if revival is not None:
+            words.append(
+                f"{name} came back {format_seconds(revival.t - span.start)} later from its last"
+                f" saved state, after {format_count(revival.round, 'round')}, as incarnation"
+                f" {revival.incarnation}."
+            )
+            words.append(_describe_twin_result(history, name))
+        elif loss is not None:
+            words.append(f"{name} did not come back: {loss.reason}.")
+    return " ".join(words)
+
+
+def _describe_twin_result(history: RunHistory, name: str) -> str:
+    row = history.last_state.rows.get(name)
+    if row is None:
+        return ""
+    score = row.last_score("test")
+    words = f"{name} finished {row.round} of {format_count(history.last_state.rounds, 'round')}"
+    return words + (
+        f" with test {history.last_state.headline_metric.title} {format_metric(score)}."
+        if score is not None
+        else "."
+    )
+
+
+_DATA_PHRASES = {
+    "phantom": "thorax CT phantoms",
+    "phantom_boxes": "thorax phantoms",
+    "dicom": "CT series in DICOM",
+    "images": "images",
+    "npz": "images",
+}
+_PARTNER_PHRASES = {
+    "all": "all neighbours",
+    "random": "neighbours drawn anew each round",
+    "none": "nobody",
+    "one_peer_exponential": "one partner at a distance that doubles each round",
+    "epidemic": "partners drawn anew from the whole swarm each round",
+}

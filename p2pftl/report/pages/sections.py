@@ -1,0 +1,756 @@
+"""The sections of the report; each `render_...` function returns one section as HTML."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from p2pftl.metrics import Metric, MetricSet
+from p2pftl.report import narrative
+from p2pftl.report.charts import run_diagrams
+from p2pftl.report.charts import svg as charts
+from p2pftl.report.charts.svg import Plot, extract_twin_curves
+from p2pftl.report.glossary import render_terms
+from p2pftl.report.html import escape_text, make_html_table, make_tag
+from p2pftl.results.formatting import (
+    NO_VALUE,
+    format_bytes,
+    format_count,
+    format_difference,
+    format_metric,
+    format_scanner,
+    format_seconds,
+    format_setting,
+    format_test_sets,
+    format_twin_data,
+    format_wall_time,
+)
+from p2pftl.results.history import (
+    Curves,
+    IncidentSpan,
+    RunHistory,
+    aggregate_by_round,
+    aggregate_by_time,
+)
+from p2pftl.results.run_state import CLOUD
+from p2pftl.results.summary import SummaryDict, read_metrics
+from p2pftl.tasks.interfaces import join_names
+
+MAX_SLICES, MAX_SLICE_BYTES = 24, 900_000
+MAX_LISTED_TWINS = 100
+# facts on the data that are told elsewhere, or are lists with an entry for each test image
+UNLISTED_DATA_FACTS = ("classes", "tests", "test_labels", "test_patients", "test_sites")
+
+
+@dataclass(frozen=True)
+class ReportData:
+    """The data of a report.
+
+    Attributes:
+        document: content of summary.json
+        history: history of the run
+        control: history of the same run without exchange, if there was one
+        incident_spans: numbered incidents, in order of their start
+        previews: (twin, picture with its sample slices)
+        source_report: relative path of the source task's report, "" if there is none
+    """
+
+    document: SummaryDict
+    history: RunHistory
+    control: RunHistory | None
+    incident_spans: list[IncidentSpan]
+    previews: Sequence[tuple[str, Path]]
+    source_report: str = ""
+
+    @cached_property
+    def metrics(self) -> MetricSet:
+        """All metrics of the task."""
+        return read_metrics(self.document)
+
+    @property
+    def synthetic(self) -> bool:
+        """Whether the images are synthetic."""
+        return bool(self.history.last_state.plan and self.history.last_state.plan.synthetic)
+
+    @property
+    def has_detections(self) -> bool:
+        """Whether its pictures of results show boxes; those of other tasks explain themselves."""
+        return "map_50" in self.metrics
+
+    @property
+    def facts(self) -> Mapping[str, Any]:
+        """The facts of `RunPlanned`: twins, topology, policies, model and data."""
+        return self.history.last_state.plan.facts if self.history.last_state.plan else {}
+
+
+def render_run_headline(report: ReportData, privacy: str) -> str:
+    """Render the title, a summary in words, the key figures and each twin's gain from exchange.
+
+    Args:
+        report: data of the report
+        privacy: paragraphs on what masks and DP-SGD promise, as HTML
+    """
+    document, history = report.document, report.history
+    badge = make_tag("span", "synthetic data", class_="badge") if report.synthetic else ""
+    top = make_tag("p", "p2pftl report", class_="over") + make_tag(
+        "h1", escape_text(document["name"] or "run"), " ", badge
+    )
+    lead = make_tag("p", escape_text(narrative.describe_setup(history)), class_="lead") + make_tag(
+        "p", escape_text(narrative.describe_outcome(document)), class_="lead"
+    )
+    if attacks := narrative.describe_attacks(report.facts, history.last_state.suspicion.suspects):
+        lead += make_tag("p", escape_text(attacks), class_="lead")
+    if stands := history.last_state.robustness.get("stands"):
+        text = f"Merging: {'; '.join(stands)}. That bounds their harm, and does not remove it."
+        lead += make_tag("p", escape_text(text), class_="note")
+    for warning in history.last_state.list_robustness_warnings():
+        lead += make_tag("p", escape_text(f"{warning}."), class_="warning")
+    lead += privacy
+    if cloud := narrative.describe_cloud_result(document, report.incident_spans):
+        lead += make_tag("p", escape_text(cloud), class_="lead")
+    early_stop = history.last_state.describe_early_stop()
+    if early_stop:
+        lead += make_tag("p", escape_text(narrative.format_sentence(early_stop)), class_="lead")
+    if tests := format_test_sets(report.facts.get("data", {})):
+        lead += make_tag("p", escape_text(f"Tests: {tests}."), class_="note")
+    end = narrative.describe_run_status(document)
+    lead += make_tag("p", escape_text(end), class_="warning") if end else ""
+    lead += _render_source_link(report)
+    note = narrative.describe_caveats(document)
+    lead += make_tag("p", escape_text(note), class_="note") if note else ""
+    figures = make_tag(
+        "dl", *_render_key_figures(report, document.get("control")), class_="figures"
+    )
+    if report.control and 0 < len(document["twins"]) <= charts.MAX_TWIN_CURVES:
+        metric, scores = report.metrics.leading, list_final_scores(report)
+        hint = render_legend(("ring", "without exchange"), ("dot", "with exchange"))
+        figures = make_tag(
+            "div",
+            figures,
+            make_tag("figure", charts.draw_dumbbell_chart(scores, metric), hint),
+            class_="beside",
+        )
+    words = ["twin", "study", "round", "topology", "frame", "virtual time"]
+    optional = ("thorax CT phantom", "ggo", "cloud", "95 % interval")
+    words += [word for word in optional if re.search(rf"\b{word}s?\b", lead)]
+    words += ["margin"] if document.get("control") else []
+    terms = render_terms(*words, metrics=report.metrics.headline)
+    return make_tag("header", top, lead) + figures + terms
+
+
+def list_final_scores(report: ReportData) -> list[tuple[str, float | None, float | None]]:
+    """Return (twin, without exchange, with exchange) of the leading metric on the test set."""
+    return [
+        (name, _get_control_score(report, name), twin["test"].get(report.metrics.leading.key))
+        for name, twin in report.document["twins"].items()
+    ]
+
+
+def render_data_notes(report: ReportData) -> str:
+    """Render what the reader of the data left out, changed or guessed."""
+    notes = [note.partition(" ") for note in report.document.get("data_notes", ())]
+    items = [
+        make_tag("li", escape_text(text), " ", make_tag("span", escape_text(code), class_="hint"))
+        for code, _, text in notes
+    ]
+    heading = make_tag("h2", "Notes on the data")
+    return make_tag("section", heading, make_tag("ul", *items)) if items else ""
+
+
+def render_learning_curves(report: ReportData) -> str:
+    """Render the curves of test score, validation score and training loss, by time and by round."""
+    history, control = report.history, report.control
+    figures = []
+    for split in ("test", "validation"):
+        title = f"{split.capitalize()} {report.metrics.leading.title}"
+        control_scores = control.scores[split] if control else {}
+        figures += _draw_curve_pair(report, title, history.scores[split], control_scores)
+    control_losses = control.losses if control else {}
+    figures += _draw_curve_pair(report, "Training loss", history.losses, control_losses)
+    heading = make_tag("h2", "Learning")
+    if not figures:
+        return make_tag(
+            "section", heading, make_tag("p", "Too few rounds were done to draw a curve.")
+        )
+    keys = [("mean", "mean of the twins"), ("band", "lowest to highest")]
+    if len(history.last_state.rows) <= charts.MAX_TWIN_CURVES:
+        keys.append(("thin", "each twin"))
+    if control:
+        keys.append(("other", "mean without exchange"))
+    text = (
+        "Each twin is scored with its own model. Numbers on top of the time axis are the incidents"
+        " of the timeline below."
+    )
+    return make_tag(
+        "section",
+        heading,
+        make_tag("p", text, class_="hint"),
+        render_legend(*keys),
+        make_tag("div", *figures, class_="grid2"),
+        render_terms("validation", "training loss"),
+    )
+
+
+def render_topology_section(report: ReportData) -> str:
+    """Render the topology with its traffic, its key figures and the weights given in merges."""
+    facts = report.facts.get("topology", {})
+    kind = str(facts.get("kind", NO_VALUE)).replace("_", " ")
+    degrees = ", ".join(
+        f"{facts[f'degree_{key}']:g}" for key in ("min", "mean", "max") if f"degree_{key}" in facts
+    )
+    consensus_distance = report.document.get("consensus_distance")
+    values = {
+        "kind": kind if facts.get("static", True) else f"{kind}, changes each round",
+        "twins, edges": f"{facts.get('twins', NO_VALUE)}, {facts.get('edges', NO_VALUE)}",
+        "diameter": facts.get("diameter", NO_VALUE),
+        "degree, lowest, mean, highest": degrees,
+        "mixing": facts.get("mixing", NO_VALUE),
+        "spectral gap": format_metric(facts.get("spectral_gap"), 4),
+        "consensus distance at the end": _format_scientific(consensus_distance),
+    }
+    rows = [(key, escape_text(value)) for key, value in values.items()]
+    picture = make_tag("figure", run_diagrams.draw_topology_traffic(report.history))
+    side = make_tag(
+        "div", make_html_table(("graph", ">"), rows, "facts"), _draw_influence_matrix(report)
+    )
+    text = (
+        "Edges are stronger and wider the more bytes they carried; dotted ones carried none. Twins"
+        f" are coloured by their last {report.metrics.leading.title}."
+    )
+    text += " Scripted liars have a red ring." * ("liars" in report.document)
+    return make_tag(
+        "section",
+        make_tag("h2", "Who learnt from whom"),
+        make_tag("p", text, class_="hint"),
+        make_tag("div", picture, side, class_="beside"),
+        render_terms("edge", "diameter", "degree", "mixing", "spectral gap", "consensus distance"),
+    )
+
+
+def render_incident_timeline(report: ReportData) -> str:
+    """Render the timeline of the run, and a list of the incidents and their consequences."""
+    items = []
+    for span, text in narrative.describe_incidents(report.history, report.incident_spans):
+        time = narrative.format_incident_time(span)
+        time_tag = make_tag("b", escape_text(time), " ") if time else ""
+        items.append(make_tag("li", time_tag, escape_text(text), value=span.number))
+    rejected_fits = narrative.describe_rejected_fits(report.history)
+    incident_list = (
+        make_tag("ol", *items, class_="incidents")
+        if items
+        else make_tag("p", "No twin or link failed, and none was scripted to.")
+    )
+    hint = render_legend(
+        ("fit", "local fit"),
+        ("up", "present"),
+        ("round", "end of a round"),
+        ("down", "switched off"),
+        ("dead", "process dead"),
+        ("overlay", "other incident"),
+        ("incident", "one-time incident"),
+    )
+    figure = "".join(
+        make_tag(
+            "figure",
+            run_diagrams.draw_run_timeline(report.history, report.incident_spans, width),
+            class_=f"full {screen}",
+        )
+        for screen, width in (("on-wide", 1060), ("on-narrow", 400))
+    )
+    note = ""
+    twin_count = len(report.history.last_state.rows)
+    if twin_count > run_diagrams.MAX_TIMELINE_ROWS:
+        text = f"The {run_diagrams.MAX_TIMELINE_ROWS} most eventful of {twin_count:,} twins."
+        note = make_tag("p", text, class_="hint")
+    return make_tag(
+        "section",
+        make_tag("h2", "Timeline"),
+        note,
+        hint,
+        figure,
+        make_tag("h3", "What happened"),
+        incident_list,
+        make_tag("p", rejected_fits) if rejected_fits else "",
+    )
+
+
+def render_twin_tables(report: ReportData) -> str:
+    """Render two tables: the scores of every twin, and its scanner and data."""
+    document, lead = report.document, report.metrics.leading
+    liars, has_best = document.get("liars", ()), "privacy" not in document
+    honest = [twin["test"] for name, twin in document["twins"].items() if name not in liars]
+    limits = {
+        metric: _find_extremes([scores.get(metric.key) for scores in honest])
+        for metric in report.metrics
+    }
+    heads = [
+        "twin",
+        *(f">{escape_text(metric.title)}" for metric in report.metrics),
+        f">val. {escape_text(lead.title)}",
+        *([">best model"] if has_best else []),
+        *([">gain"] if report.control else []),
+        ">rounds",
+        ">sent",
+        "state",
+    ]
+    rows = []
+    names = select_listed_twins(document, lead)
+    for name in names:
+        twin = document["twins"][name]
+        cells = [
+            escape_text(f"{name} (liar)" if name in liars else name),
+            *(
+                _mark_extremes(
+                    metric, twin["test"].get(metric.key), () if name in liars else limits[metric]
+                )
+                for metric in report.metrics
+            ),
+            format_metric(twin["validation"].get(lead.key)),
+            *([_format_best_model(twin.get("best"))] if has_best else []),
+        ]
+        if report.control:
+            score = twin["test"].get(lead.key)
+            cells.append(_format_gain(lead, score, _get_control_score(report, name)))
+        again = f" #{twin['incarnation']}" if twin["incarnation"] > 1 else ""
+        rows.append(
+            [
+                *cells,
+                str(twin["rounds"]),
+                format_bytes(twin["bytes_sent"]),
+                escape_text(twin.get("state", "") + again),
+            ]
+        )
+    text = _explain_twin_table(report, has_best)
+    if len(names) < len(document["twins"]):
+        text += (
+            f" The {len(names)} weakest and strongest of {len(document['twins']):,}; summary.json"
+            " has all."
+        )
+    top = (
+        make_tag("h2", "Every twin"),
+        make_tag("p", text, class_="hint"),
+        make_html_table(heads, rows, "dense"),
+        render_terms(
+            metrics=[each for each in report.metrics if each not in report.metrics.headline]
+        ),
+    )
+    return make_tag(
+        "section", *top, make_tag("h3", "Scanners and shards"), _render_shard_table(report, names)
+    )
+
+
+def _explain_twin_table(report: ReportData, has_best: bool) -> str:
+    """Explain the marks and columns that the table of twins has."""
+    title = report.metrics.leading.title
+    words = ["▲ best and ▼ worst of a column" + ", liars aside" * ("liars" in report.document)]
+    if report.control:
+        words.append(
+            f"gain: how much better test {title} is than that of the same twin without exchange"
+        )
+    if has_best:
+        words.append(
+            f"best model: validation and test {title} of the twin's best model on its own"
+            " validation data, and its round (models/best, if models are saved)"
+        )
+    return "; ".join([*words, "#2: second incarnation, after a crash."])
+
+
+def render_sample_slices(report: ReportData) -> str:
+    """Render one picture of slices per scanner configuration, or "" if there are none."""
+    figures: list[str] = []
+    seen: set[str] = set()
+    bytes_left = MAX_SLICE_BYTES
+    for name, file in report.previews:
+        configuration = report.facts.get("twins", {}).get(name, {}).get("scanner") or {}
+        key = (
+            repr(sorted(configuration.items()))
+            if configuration and file.stem == name
+            else file.stem
+        )
+        data = file.read_bytes()
+        if key in seen or len(data) > bytes_left or len(figures) == MAX_SLICES:
+            continue
+        seen.add(key)
+        bytes_left -= len(data)
+        image = make_tag(
+            "img",
+            src=f"data:image/png;base64,{base64.b64encode(data).decode()}",
+            alt=f"sample slice of {name}",
+        )
+        mark = make_tag("span", "synthetic", class_="badge") if report.synthetic else ""
+        thickness = configuration.get("slice_mm")
+        thickness_text = "" if thickness is None else f"{thickness:g}\u00a0mm"
+        text = ", ".join(filter(None, (format_scanner(configuration), thickness_text)))
+        figures.append(
+            make_tag(
+                "figure",
+                make_tag("div", image, mark, class_="slice"),
+                make_tag("figcaption", make_tag("b", escape_text(name)), " ", escape_text(text)),
+            )
+        )
+    if not figures:
+        return ""
+    hint = (
+        "Synthetic sample slices, as each scanner twin would acquire them."
+        if report.synthetic
+        else "Sample slices, one per scanner configuration."
+    )
+    has_results = any(file.stem != name for name, file in report.previews)
+    shows_results = has_results and not report.has_detections
+    if shows_results:
+        hint = "What each twin's model makes of test images at the end."
+    elif has_results:
+        hint += (
+            " Green: findings. Orange: the twin's surest detections in test images at the end, as"
+            " many as there are findings."
+        )
+    return make_tag(
+        "section",
+        make_tag("h2", "What the twins answer" if shows_results else "What the scanners see"),
+        make_tag("p", hint, class_="hint"),
+        make_tag("div", *figures, class_="slices results" if shows_results else "slices"),
+    )
+
+
+def render_rerun_instructions(report: ReportData) -> str:
+    """Render the commands that repeat the run, and its settings and package versions."""
+    document, facts, source = report.document, report.facts, report.facts.get("source")
+    executor = (
+        f" --executor {document['executor']}"
+        if document.get("executor") in ("local", "ray")
+        else ""
+    )
+    command = make_tag(
+        "pre", escape_text(f"p2pftl run scenario.yaml{executor}\np2pftl replay .\np2pftl report .")
+    )
+    text = (
+        "In the folder of this run. The first command gives the same digest with any executor and"
+        " any number of workers."
+    )
+    if document.get("privacy", {}).get("randomness") == "system":
+        text = "In the folder of this run. The first command spends epsilon again, on new noise."
+    model, data = facts.get("model", {}), facts.get("data", {})
+    left = [
+        ("seed", escape_text(document["seed"])),
+        ("digest", make_tag("code", escape_text(document["digest"]))),
+        ("executor", escape_text(document["executor"])),
+        ("virtual time", format_seconds(document["virtual_seconds"])),
+        ("wall time", format_wall_time(document["wall_seconds"])),
+        *(
+            (f"version of {escape_text(name)}", escape_text(version))
+            for name, version in sorted(document.get("versions", {}).items())
+        ),
+    ]
+    left += [
+        (
+            f"source {escape_text(key)}",
+            escape_text(format_setting(str(value) if key == "seed" else value)),
+        )
+        for key, value in (source or {}).items()
+    ]
+    right = [
+        (escape_text(key), escape_text(format_setting(value)))
+        for key, value in sorted(facts.get("policies", {}).items())
+    ]
+    right += [
+        (f"model {escape_text(key)}", escape_text(format_setting(value)))
+        for key, value in model.items()
+    ]
+    right += [
+        (f"data {escape_text(key)}", escape_text(format_setting(value)))
+        for key, value in data.items()
+        if key not in UNLISTED_DATA_FACTS
+    ]
+    tables = make_tag(
+        "div",
+        make_html_table(("run", ""), left, "facts"),
+        make_html_table(("made of", ""), right, "facts"),
+        class_="grid2",
+    )
+    return make_tag(
+        "section",
+        make_tag("h2", "Run it again"),
+        make_tag("p", text, class_="hint"),
+        command,
+        tables,
+        render_terms("seed", "digest", "executor"),
+    )
+
+
+def _render_source_link(report: ReportData) -> str:
+    """Render a sentence on the source task with a link to its report, "" if there was none."""
+    source = report.facts.get("source")
+    if not source:
+        return ""
+    text = narrative.describe_source_task(source)
+    if report.source_report:
+        link = make_tag("a", "Its report", href=report.source_report) + "."
+    else:
+        link = ""
+    return make_tag("p", escape_text(text), " ", link, class_="lead")
+
+
+def _render_key_figures(report: ReportData, control: SummaryDict | None) -> list[str]:
+    document, (lead, *others) = report.document, report.metrics.headline
+    mean, frames = document["mean"], document["frames"]
+    figures = [
+        (
+            f"{'honest' if document.get('liars') else 'mean'} test {lead.title}",
+            format_metric(mean.get(lead.key)),
+            ", ".join(f"{metric.title} {format_metric(mean.get(metric.key))}" for metric in others),
+        )
+    ]
+    if control:
+        limits = control["interval"][lead.key]
+        interval = (
+            f"95 % interval {format_difference(limits[0])} to {format_difference(limits[1])}"
+            if limits
+            else ""
+        )
+        figures += [
+            ("without exchange", format_metric(control["mean"].get(lead.key)), ""),
+            ("margin", format_difference(control["margin"][lead.key]), interval),
+        ]
+    rounds = document.get("stopped_after") or document["rounds"]
+    figures += [
+        (
+            "sent",
+            format_bytes(document["bytes_sent"]),
+            f"{format_count(frames['sent'], 'frame')}, {frames['lost']:,} lost,"
+            f" {report.history.last_state.describe_refused_frames()}",
+        ),
+        (
+            "virtual time",
+            format_seconds(document["virtual_seconds"]),
+            f"{format_wall_time(document['wall_seconds'])} wall, {format_count(rounds, 'round')}",
+        ),
+    ]
+    return [render_key_figure(*figure) for figure in figures]
+
+
+def render_key_figure(name: str, value: str, detail: str = "") -> str:
+    """Render a figure in large type under its name, with a detail in small type below."""
+    small = make_tag("small", escape_text(detail)) if detail else ""
+    return make_tag(
+        "div", make_tag("dt", escape_text(name)), make_tag("dd", escape_text(value), small)
+    )
+
+
+def _draw_curve_pair(
+    report: ReportData, name: str, curves: Curves, control_curves: Curves
+) -> list[str]:
+    """Draw the curves over virtual time and over rounds; [] if there are fewer than two rounds."""
+    over_time, over_rounds = build_curve_plots(report, name, curves, control_curves)
+    if len(over_rounds.bands) < 2:
+        return []
+    return [make_tag("figure", charts.draw_curves(plot)) for plot in (over_time, over_rounds)]
+
+
+def build_curve_plots(
+    report: ReportData, name: str, curves: Curves, control_curves: Curves
+) -> tuple[Plot, Plot]:
+    """Return the plots of the twins' curves over virtual time and over rounds.
+
+    Args:
+        report: data of the report
+        name: title of both plots
+        curves: twin -> points
+        control_curves: the same in the run without exchange
+    """
+    marks = (
+        [(span.start, span.number, span.text) for span in report.incident_spans]
+        if len(report.incident_spans) <= 12
+        else []
+    )
+    rounds, times = aggregate_by_round(curves), aggregate_by_time(curves)
+    over_time = Plot(
+        name,
+        "virtual time, s",
+        times,
+        extract_twin_curves(curves, "time"),
+        aggregate_by_time(control_curves),
+        marks,
+    )
+    over_rounds = Plot(
+        name,
+        "round",
+        rounds,
+        extract_twin_curves(curves, "round"),
+        aggregate_by_round(control_curves),
+    )
+    return over_time, over_rounds
+
+
+def _draw_influence_matrix(report: ReportData) -> str:
+    """Draw the weight that each twin (row) gave to each participant (column) in its merges."""
+    names = [*report.history.last_state.rows, *([CLOUD] if report.history.last_state.cloud else [])]
+    if not report.history.influence or len(names) > 26:
+        return ""
+    rows = [
+        [report.history.influence.get((receiver, sender), 0.0) for sender in names]
+        for receiver in names
+        if receiver != CLOUD
+    ]
+    cell = max(14.0, min(34.0, 330.0 / len(names)))
+    drawn = charts.draw_matrix(
+        rows,
+        [_strip_name_prefix(name) for name in names] if cell >= 20 else (),
+        [name for name in names if name != CLOUD],
+        cell,
+        show_shares=True,
+        name="Weights in merges",
+    )
+    return make_tag(
+        "figure",
+        drawn,
+        make_tag(
+            "figcaption", "weight that a twin (row) gave to whom (column), over all its merges"
+        ),
+    )
+
+
+def select_listed_twins(document: SummaryDict, lead: Metric) -> list[str]:
+    """Return all twins, or the weakest and the strongest if there are too many."""
+    names = list(document["twins"])
+    if len(names) <= MAX_LISTED_TWINS:
+        return names
+    scores = {name: document["twins"][name]["test"].get(lead.key) or 0.0 for name in names}
+    order = sorted(names, key=lambda name: (lead.improvement(0.0, scores[name]), name))
+    chosen = {*order[: MAX_LISTED_TWINS // 2], *order[-MAX_LISTED_TWINS // 2 :]}
+    return [name for name in names if name in chosen]
+
+
+def _render_shard_table(report: ReportData, names: Sequence[str]) -> str:
+    """Render the scanner, the sizes of the data sets and the neighbours of each twin."""
+    classes = report.history.last_state.plan.classes if report.history.last_state.plan else ()
+    heads = (
+        "twin",
+        "vendor",
+        "kernel",
+        ">kVp",
+        ">dose",
+        ">slice, mm",
+        ">offset, HU",
+        ">speed",
+        ">patients",
+        ">train",
+        ">val.",
+        ">test",
+        "labels",
+        "neighbours",
+    )
+    rows = []
+    for name in names:
+        facts, shard = report.facts.get("twins", {}).get(name, {}), report.history.shards.get(name)
+        scanner = facts.get("scanner") or (dict(shard.scanner) if shard else {})
+        cells = [
+            f"{name} ({format_twin_data(name, facts)})" if "domain" in facts else name,
+            *(
+                _format_scanner_value(scanner.get(key))
+                for key in ("vendor", "kernel", "kvp", "dose", "slice_mm", "hu_offset", "speed")
+            ),
+            *(
+                facts.get(key, getattr(shard, key, NO_VALUE))
+                for key in ("patients", "train", "validation", "test")
+            ),
+        ]
+        rows.append([
+            *map(escape_text, cells),
+            charts.draw_label_balance(get_label_counts(report, name), classes),
+            escape_text(join_names(facts.get("neighbours") or ())),
+        ])  # fmt: skip
+    class_keys = "".join(
+        make_tag("span", make_tag("i", class_=f"class-{i % 6}"), escape_text(name))
+        for i, name in enumerate(classes)
+        if any(get_label_counts(report, twin) for twin in names)
+    )
+    terms = render_terms("shard", "kernel", "kVp", "dose", "HU", "speed")
+    table = make_html_table(heads, rows, "dense shards")
+    return table + make_tag("p", class_keys, class_="legend") + terms
+
+
+def get_label_counts(report: ReportData, name: str) -> list[int]:
+    """Return the number of a twin's images in each class."""
+    planned = report.facts.get("twins", {}).get(name, {}).get("labels")
+    if planned is not None:  # empty for masks and values, where a shard counts all as class 0
+        return list(planned.values())
+    shard = report.history.shards.get(name)
+    return list(shard.labels if shard else ())
+
+
+def _format_scanner_value(value: Any) -> str:
+    if value is None:
+        return NO_VALUE
+    return f"{value:g}" if isinstance(value, float | int) else str(value)
+
+
+def render_legend(*items: tuple[str, str]) -> str:
+    """Render a legend from (CSS class of the key, text) pairs."""
+    return make_tag(
+        "p",
+        *(
+            make_tag("span", make_tag("i", class_=f"key {kind}"), escape_text(text))
+            for kind, text in items
+        ),
+        class_="legend",
+    )
+
+
+def _get_control_score(report: ReportData, twin: str) -> float | None:
+    """Return the leading metric of a twin on the test set in the run without exchange."""
+    row = report.control.last_state.rows.get(twin) if report.control else None
+    value = row.metrics.get("test", {}).get(report.metrics.leading.key) if row else None
+    return None if value is None else float(value)
+
+
+def _find_extremes(values: Sequence[float | None]) -> tuple[float | None, float | None]:
+    """Return the lowest and the highest value; None for one that many twins share."""
+    defined = [value for value in values if value is not None]
+    if len(defined) < 2:
+        return None, None
+    max_count = max(1, len(defined) // 4)
+    low, high = min(defined), max(defined)
+    return (
+        low if defined.count(low) <= max_count else None,
+        high if defined.count(high) <= max_count else None,
+    )
+
+
+def _mark_extremes(metric: Metric, value: float | None, limits: Sequence[float | None]) -> str:
+    if value is None or value not in limits:
+        return format_metric(value)
+    best = value == limits[metric.higher_is_better]
+    return make_tag(
+        "b", "▲ " if best else "▼ ", format_metric(value), class_="best" if best else "worst"
+    )
+
+
+def _format_gain(metric: Metric, score: float | None, control_score: float | None) -> str:
+    if score is None or control_score is None:
+        return NO_VALUE
+    return format_difference(metric.improvement(control_score, score))
+
+
+def _format_best_model(best: SummaryDict | None) -> str:
+    if best is None:
+        return NO_VALUE
+    validation, test = format_metric(best["validation"]), format_metric(best["test"])
+    return f"{validation} / {test} ({best['round']})"
+
+
+def _format_scientific(value: object) -> str:
+    return (
+        f"{value:.3g}"
+        if isinstance(value, int | float) and not isinstance(value, bool)
+        else NO_VALUE
+    )
+
+
+def _strip_name_prefix(name: str) -> str:
+    """Return "03" for "ct-03"."""
+    return name.rpartition("-")[2]

@@ -1,0 +1,120 @@
+"""The section of the report on traffic: bytes per participant, score by bytes, lost frames."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from p2pftl.report import narrative
+from p2pftl.report.charts import svg as charts
+from p2pftl.report.charts.svg import Plot
+from p2pftl.report.glossary import render_terms
+from p2pftl.report.html import escape_text, make_html_table, make_tag
+from p2pftl.report.pages.sections import ReportData, render_legend
+from p2pftl.results.formatting import NO_VALUE, format_bytes, format_setting
+from p2pftl.results.history import RunHistory, aggregate_by_bytes, aggregate_by_time
+from p2pftl.results.run_state import CLOUD
+
+MAX_SENDERS = 40
+
+
+def render_traffic_section(report: ReportData) -> str:
+    """Render the section on traffic."""
+    history = report.history
+    rows, plot = list_bytes_sent(history), build_score_by_bytes(report)
+    score_by_bytes = make_tag("figure", charts.draw_curves(plot)) if plot else ""
+    bars = ""
+    if rows:
+        legend = render_legend(("bar", "delivered"), ("bar-lost", "lost"))
+        bars = make_tag("figure", charts.draw_traffic_bars(rows), legend)
+    text = make_tag("p", escape_text(narrative.describe_traffic(history)))
+    if len(history.traffic) > MAX_SENDERS:
+        text += make_tag(
+            "p", f"The {MAX_SENDERS} who sent most, of {len(history.traffic):,}.", class_="hint"
+        )
+    return make_tag(
+        "section",
+        make_tag("h2", "Traffic"),
+        text,
+        make_tag("div", bars, score_by_bytes, class_="grid2"),
+        make_tag(
+            "div", _render_frame_facts(report), _render_frame_outcomes(history), class_="grid2"
+        ),
+        render_terms("codec", "header", "refused"),
+    )
+
+
+def list_bytes_sent(history: RunHistory) -> list[tuple[str, float, float]]:
+    """Return (participant, bytes sent, bytes of these that were lost) of those who sent most."""
+    senders = sorted(history.traffic, key=lambda name: (-history.traffic[name].bytes, name))
+    order = {name: i for i, name in enumerate([*history.last_state.rows, CLOUD])}
+    return [
+        (name, float(history.traffic[name].bytes), float(history.traffic[name].bytes_lost))
+        for name in sorted(senders[:MAX_SENDERS], key=lambda name: order.get(name, 0))
+        if history.traffic[name].sent
+    ]
+
+
+def build_score_by_bytes(report: ReportData) -> Plot | None:
+    """Return the mean score of the twins against the bytes that all had sent by then, if any.
+
+    The run without exchange sends nothing, so its last score is drawn as a horizontal line.
+    """
+    history, control = report.history, report.control
+    split = "test" if history.scores["test"] else "validation"
+    bands = aggregate_by_bytes(aggregate_by_time(history.scores[split]), history.bytes_over_time)
+    if not bands or not history.bytes_over_time:
+        return None
+    last_control = aggregate_by_time(control.scores[split])[-1:] if control else []
+    control_bands = [replace(band, x=x) for band in last_control for x in (bands[0].x, bands[-1].x)]
+    title = f"Mean {split} {report.metrics.leading.title} against bytes sent"
+    return Plot(title, "MB sent by all together", bands, control_bands=control_bands)
+
+
+def _render_frame_facts(report: ReportData) -> str:
+    """Render a table of the content and the size of a frame, compared with plain float32."""
+    run_state, facts = report.history.last_state, report.facts
+    shared, predicted = facts.get("model", {}).get("shared"), facts.get("predicted", {})
+    if not run_state.frames_sent or not shared:
+        return ""
+    header, frame = predicted.get("header_bytes"), predicted.get("frame_bytes")
+    mean = run_state.bytes / run_state.frames_sent
+    rows = [
+        ("codec", escape_text(format_setting(facts.get("policies", {}).get("codec", NO_VALUE)))),
+        ("elements that travel in round 1", f"{shared:,}"),
+        ("as plain float32", format_bytes(4 * shared)),
+        ("a frame, on average", f"{format_bytes(mean)}, {mean / (4 * shared):.3f} of plain"),
+    ]
+    if "masks" in facts:  # most frames are questions without values, and would flatter the mean
+        rows[-1] = ("a frame with masked values", format_bytes(frame))
+    if header and frame:
+        rows.append(
+            (
+                "its header",
+                f"{format_bytes(header)}, {100 * header / (frame - header):.2f} % of the payload",
+            )
+        )
+    return make_html_table(("frame", ""), rows, "facts")
+
+
+def _render_frame_outcomes(history: RunHistory) -> str:
+    """Render a table of the frames that were sent, delivered, lost and refused, with reasons."""
+    run_state = history.last_state
+    rows = [
+        ("sent", "", run_state.frames_sent),
+        ("delivered", "", run_state.frames_sent - run_state.frames_lost),
+    ]
+    rows += [("lost", reason, count) for reason, count in history.lost_frames.most_common()]
+    rows += [
+        ("refused", f"{code} {reason}", count)
+        for (code, reason), count in history.refused_frames.most_common()
+    ]
+    cells = [
+        (
+            outcome,
+            escape_text(reason),
+            f"{count:,}",
+            f"{100 * count / run_state.frames_sent:.1f} %" if run_state.frames_sent else NO_VALUE,
+        )
+        for outcome, reason, count in rows
+    ]
+    return make_html_table(("frames", "reason", ">count", ">of sent"), cells, "facts")

@@ -1,0 +1,116 @@
+"""Days from a change of a scanner's protocol until the answers of its twin can be trusted.
+
+Answers are trustworthy from the first test after which the leading metric stays within
+`evaluate.trust` for HOLD_DAYS days. The test patients are scanned as the scanner is at that time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from p2pftl.metrics import Metric
+from p2pftl.results.formatting import format_count
+from p2pftl.results.history import RunHistory
+
+HOLD_DAYS = 5.0
+DAYS_BEFORE = 7  # drawn before the change
+PROTOCOL_CHANGES = frozenset(
+    {"software_upgrade", "kernel_change", "dose_change", "kvp_change", "slice_change"}
+)
+
+DayCurve = Sequence[tuple[float, float]]
+"""Device days since a change, and the leading metric on the test patients."""
+
+
+@dataclass(frozen=True)
+class Recovery:
+    """What followed one change of a scanner.
+
+    Attributes:
+        twin: twin of the scanner
+        start: time of the change, virtual seconds
+        day_s: length of a device day, virtual seconds
+        metric: the leading metric
+        limit: its worst value that is trustworthy
+        curves: twin -> its curve, for all twins
+    """
+
+    twin: str
+    start: float
+    day_s: float
+    metric: Metric
+    limit: float
+    curves: dict[str, DayCurve]
+
+    @property
+    def days(self) -> float | None:
+        """Days until the answers were trustworthy, None if not within the run."""
+        return count_days_to_trust(self.curves[self.twin], self.metric, self.limit)
+
+    @property
+    def recent_curves(self) -> dict[str, DayCurve]:
+        """The curves from DAYS_BEFORE before the change on."""
+        return {
+            name: [point for point in curve if point[0] >= -DAYS_BEFORE]
+            for name, curve in self.curves.items()
+        }
+
+    def to_day(self, t: float) -> float:
+        """Convert virtual seconds to days since the change."""
+        return (t - self.start) / self.day_s
+
+    def describe(self) -> str:
+        """Say in one sentence when the answers were trustworthy."""
+        bound = "at least" if self.metric.higher_is_better else "at most"
+        rule = f"{self.metric.title} {bound} {self.limit:g} for {HOLD_DAYS:g} days on end"
+        if self.days is None:
+            last = round(max(0.0, self.curves[self.twin][-1][0]))
+            when = f"not shown to be trustworthy in the {format_count(last, 'day')} after"
+        elif self.days == 0:
+            when = "still trustworthy after"
+        else:
+            when = f"trustworthy {self.days:.1f} days after"
+        return f"the answers of {self.twin} were {when} the change of its scanner ({rule})"
+
+
+def count_days_to_trust(curve: DayCurve, metric: Metric, limit: float) -> float | None:
+    """Return the first day from which `curve` stays within `limit` for HOLD_DAYS.
+
+    Returns:
+        0 if that holds from the first test after the change; None if the curve ends before.
+    """
+    since: float | None = 0.0
+    for day, value in curve:
+        if day < 0:
+            continue
+        if metric.has_fallen(value, limit, 0.0):
+            since = None
+        elif since is None:
+            since = day
+        elif day - since >= HOLD_DAYS:
+            return since
+    return None
+
+
+def list_recoveries(history: RunHistory) -> list[Recovery]:
+    """Return what followed each change of a protocol; nothing without `evaluate.trust`."""
+    state, scores = history.last_state, history.scores["test"]
+    trust = state.plan.facts.get("trust") if state.plan else None
+    if trust is None:
+        return []
+    changes = {
+        (span.start, twin)
+        for span in history.incident_spans
+        for twin in span.twins
+        if span.kind in PROTOCOL_CHANGES and scores.get(twin)
+    }
+    recoveries = []
+    for start, twin in sorted(changes):
+        curves: dict[str, DayCurve] = {
+            name: [((point.t - start) / trust["day_s"], point.value) for point in points]
+            for name, points in scores.items()
+        }
+        metric = state.headline_metric
+        recoveries.append(Recovery(twin, start, trust["day_s"], metric, trust["limit"], curves))
+    return recoveries

@@ -1,0 +1,147 @@
+"""Masks as a user sees them: how many sums were given up, and what the rank audit found."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from p2pftl.events import OfferWithheld, SumGivenUp, SumUnmasked
+from p2pftl.report.html import escape_text, make_html_table, make_tag
+from p2pftl.results.formatting import format_count
+
+MAX_NAMES = 3
+ASSUMPTIONS = "one curious twin, no faults, values that only mix (training hides more)"
+
+
+@dataclass
+class MaskedSums:
+    """Counts the sums of a run with masks.
+
+    Attributes:
+        unmasked: sums that twins got
+        members: models in these sums
+        given_up: sums that twins did not get, by reason
+        given_up_by_twin: the same by receiver
+        offers_withheld: rounds in which a twin stayed out of its neighbours' sums
+    """
+
+    unmasked: int = 0
+    members: int = 0
+    given_up: Counter[str] = field(default_factory=Counter)
+    given_up_by_twin: Counter[str] = field(default_factory=Counter)
+    offers_withheld: int = 0
+
+    def add(self, event: SumUnmasked | SumGivenUp | OfferWithheld) -> str:
+        """Count an event, and return the news for the live view, or ""."""
+        if isinstance(event, SumUnmasked):
+            self.unmasked += 1
+            self.members += event.members
+            return ""
+        if isinstance(event, OfferWithheld):
+            self.offers_withheld += 1
+            return f"{event.twin} stays out of the masked sums for a round: {event.reason}"
+        self.given_up[event.reason] += 1
+        self.given_up_by_twin[event.twin] += 1
+        return f"a masked sum was given up: {event.reason}"
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the entry `masks` of summary.json."""
+        return {
+            "unmasked": self.unmasked,
+            "mean_members": self.members / self.unmasked if self.unmasked else None,
+            "given_up": dict(self.given_up),
+            "given_up_by_twin": dict(self.given_up_by_twin),
+            "offers_withheld": self.offers_withheld,
+        }
+
+    def describe(self) -> str:
+        """Say in one line how many sums were given up, and why."""
+        lost = self.given_up.total()
+        reasons = ", ".join(f"{count} {reason}" for reason, count in self.given_up.most_common())
+        sums = format_count(self.unmasked + lost, "sum")
+        return f"{lost} of {sums} given up" + (f" ({reasons})" if reasons else "")
+
+
+def describe_exposure(audit: Mapping[str, Any]) -> str:
+    """Say whose values a curious twin can work out; `audit` is what `audit_exchange` returns."""
+    exposed, rounds = audit["exposed"], format_count(audit["rounds"], "round")
+    is_partial = audit["observers"] < audit["twins"] or audit["rounds"] < audit["planned_rounds"]
+    text = f"no twin {'was found that ' * is_partial}can work out another's values in {rounds}"
+    if exposed:
+        worst_first = sorted(exposed, key=lambda name: -len(exposed[name]))
+        cases = [f"{name} those of {_list_names(list(exposed[name]))}" for name in worst_first]
+        first = min(round for found in exposed.values() for round in found.values())
+        text = (
+            f"{format_count(len(exposed), 'twin')} can work out others' values in {rounds}, the"
+            f" first after round {first}: {'; '.join(cases[:MAX_NAMES])}"
+        ) + ("; ..." if len(cases) > MAX_NAMES else "")
+    if is_partial:
+        text += (
+            f" (to stay quick, only {audit['observers']} of {audit['twins']} twins were tried as"
+            f" the curious one, in {audit['rounds']} of {audit['planned_rounds']} rounds)"
+        )
+    return text
+
+
+def describe_topology_audit(plain: Mapping[str, Any], masked: Mapping[str, Any]) -> list[str]:
+    """Return the lines of `p2pftl topology --audit`, from the audits without and with masks."""
+    with_masks = describe_exposure(masked)
+    if masked["without_sum"]:
+        names = _list_names(masked["without_sum"])
+        with_masks = f"not possible, no sum of {masked['k']} neighbours for {names}"
+    return [
+        f"without masks: {describe_exposure(plain)}",
+        f"with masks: {with_masks}",
+        f"it assumes all neighbours as partners, Metropolis weights, {ASSUMPTIONS}",
+    ]
+
+
+def list_mask_facts(facts: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return title and text of what the facts of a plan say about masks; empty without masks."""
+    audit = facts.get("masks")
+    if audit is None:
+        return []
+    sums = f"a twin gets only sums of at least {audit['k']} neighbours"
+    if audit["given_up"]:
+        sums += (
+            f"; even without faults {100 * audit['given_up']:.0f} % of the sums are given up, for"
+            " too few neighbours or unequal weights"
+        )
+    if audit["without_sum"]:
+        sums += f"; no sum at all for {_list_names(audit['without_sum'])}"
+    return [("masks", sums), ("rank audit", describe_exposure(audit)), ("it assumes", ASSUMPTIONS)]
+
+
+def render_masks_lead(facts: Mapping[str, Any]) -> str:
+    """Render for the top of the report what masks hide; "" for a run without."""
+    audit = facts.get("masks")
+    if audit is None:
+        return ""
+    text = (
+        f"With masks, a twin got no single model, only sums of at least {audit['k']} neighbours."
+        f" From these {describe_exposure(audit)}. Dropouts and lost frames can give more away."
+    )
+    return make_tag("p", escape_text(text), class_="warning" if audit["exposed"] else "lead")
+
+
+def render_masks_section(facts: Mapping[str, Any], sums: MaskedSums) -> str:
+    """Render the section of the report on masks; "" for a run without."""
+    rows = list_mask_facts(facts)
+    if not rows:
+        return ""
+    rows.insert(1, ("in this run", sums.describe()))
+    if sums.unmasked:
+        rows.insert(2, ("a sum held", f"{sums.members / sums.unmasked:.1f} models on average"))
+    table = make_html_table(("", ""), [(title, escape_text(text)) for title, text in rows], "facts")
+    hint = (
+        "A twin that gives up a sum keeps its own model. Masks do not protect against liars or"
+        " neighbours that collude, and do not hide what a model tells of its patients."
+    )
+    return make_tag("section", make_tag("h2", "Masks"), table, make_tag("p", hint, class_="hint"))
+
+
+def _list_names(names: Sequence[str]) -> str:
+    rest = len(names) - MAX_NAMES
+    return ", ".join(names[:MAX_NAMES]) + (f" and {rest} more" if rest > 0 else "")

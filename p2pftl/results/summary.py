@@ -1,0 +1,300 @@
+"""`summary.json`: the results of a run, for tools to read.
+
+`RunSummary.to_dict` explains its keys.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any
+
+from p2pftl.atomic_write import write_atomically
+from p2pftl.events import Event
+from p2pftl.metrics import Metric, MetricSet
+from p2pftl.results.fleet import ScannerState
+from p2pftl.results.privacy import summarize_privacy
+from p2pftl.results.run_state import ParticipantStatus, RunState
+
+SUMMARY_FILE = "summary.json"
+CONFIDENCE_LEVEL = 0.95
+SummaryDict = dict[str, Any]
+
+
+class RunSummary:
+    """Event sink that collects the summary of a run."""
+
+    def __init__(self, last_state: RunState | None = None) -> None:
+        self.last_state = last_state if last_state is not None else RunState()
+
+    def __call__(self, event: Event) -> None:
+        self.last_state.feed(event)
+
+    def to_dict(
+        self,
+        *,
+        digest: str,
+        executor: str,
+        wall_seconds: float,
+        consensus_distance: float | None = None,
+        versions: Mapping[str, str] | None = None,
+        control: RunSummary | None = None,
+        reasons: Sequence[str] = (),
+    ) -> SummaryDict:
+        """Return the content of summary.json.
+
+        Its keys, where the name does not say it all:
+
+        - rounds: planned rounds; stopped_after: rounds of a run that ended early, else null
+        - virtual_seconds: time of the last event
+        - bytes_sent: counted once at the sender, including the cloud and lost frames
+        - frames: sent = delivered + lost; refused frames arrived and were not accepted
+        - refusals: see `SuspicionLedger`
+        - metrics: all metrics of the task; metric: the leading one
+        - mean: mean of each metric over the twins for which it is defined, null if there is none
+        - worst: the twin with the worst test `metric`
+        - liars: the attacks of each scripted liar, only if there are any; mean, worst and control
+          are then those of the other twins
+        - control: see `compare_with_control`, only if there was a control run
+        - ledger: see `TransferLedger`, only with a gate
+        - privacy: see `summarize_privacy`, only with differential privacy
+        - masks: see `MaskedSums`, only with masks
+        - source: the source task, only if there was one
+
+        Args:
+            digest: hash of the run's events
+            executor: "local" or "ray"
+            wall_seconds: duration of the run
+            consensus_distance: mean squared distance of the twins' shared parameters from their
+                mean
+            versions: package -> version
+            control: summary of the same run without exchange
+            reasons: why status is not "done"
+        """
+        run_state = self.last_state
+        metrics = run_state.metrics
+        twins = {
+            row.name: {
+                **_summarize_twin(row, metrics, run_state.fleet.find_scanner(row.name)),
+                "best": _summarize_best_model(row, run_state),
+            }
+            for row in run_state.rows.values()
+        }
+        honest = {row.name: twins[row.name] for row in run_state.honest_rows}
+        content: SummaryDict = {
+            "name": run_state.plan.name if run_state.plan else "",
+            "seed": run_state.plan.seed if run_state.plan else None,
+            "digest": digest,
+            "executor": executor,
+            "rounds": run_state.plan.rounds if run_state.plan else 0,
+            "stopped_after": run_state.early_stop and run_state.early_stop.rounds,
+            "virtual_seconds": round(run_state.now, 6),
+            "wall_seconds": round(wall_seconds, 3),
+            "bytes_sent": run_state.bytes,
+            "frames": {
+                "sent": run_state.frames_sent,
+                "delivered": run_state.frames_sent - run_state.frames_lost,
+                "lost": run_state.frames_lost,
+                "refused": run_state.frames_refused,
+            },
+            "refusals": run_state.suspicion.to_list(),
+            "degraded": run_state.degraded,
+            "status": run_state.status or "interrupted",
+            "reasons": list(reasons),
+            "data_notes": list(run_state.plan.data_notes) if run_state.plan else [],
+            "synthetic": bool(run_state.plan and run_state.plan.synthetic),
+            "twins": twins,
+            "mean": average_metrics([twin["test"] for twin in honest.values()], metrics),
+            "metrics": metrics.to_list(),
+            "metric": metrics.leading.key,
+            "worst": find_worst_twin(honest, metrics.leading),
+            "cloud": None if run_state.cloud is None else _summarize_cloud(run_state),
+            "consensus_distance": consensus_distance,
+            "versions": dict(versions or {}),
+        }
+        if run_state.liars:
+            content["liars"] = run_state.liars
+        if run_state.transfer_ledger.has_gate:
+            content["ledger"] = run_state.transfer_ledger.to_dict()
+        if privacy := summarize_privacy(run_state):
+            content["privacy"] = privacy
+        if run_state.plan and "masks" in run_state.plan.facts:
+            content["masks"] = run_state.masked_sums.to_dict()
+        if control:
+            control_twins = {
+                row.name: _summarize_twin(row, metrics) for row in control.last_state.honest_rows
+            }
+            content["control"] = compare_with_control(twins, control_twins, metrics)
+        source = run_state.plan.facts.get("source") if run_state.plan else None
+        if source is not None:
+            content["source"] = source
+        result: SummaryDict = _convert_to_json(content)
+        return result
+
+
+def read_metrics(document: Mapping[str, Any]) -> MetricSet:
+    """Return the metrics of the run from its summary."""
+    return MetricSet.from_list(document["metrics"])
+
+
+def compare_with_control(
+    twins: Mapping[str, SummaryDict], control: Mapping[str, SummaryDict], metrics: MetricSet
+) -> SummaryDict:
+    """Compare each twin with the same twin of the run without exchange, on the test set.
+
+    Args:
+        twins: twin -> its summary, with exchange
+        control: twin -> its summary, without exchange
+        metrics: all metrics of the task
+
+    Returns:
+        A dict with these keys. mean: of the control run; margin: mean of (with - without) over the
+        twins that have both values; interval: 95 % confidence interval of the margin by Student's
+        t, None below two pairs; level: 0.95; pairs: number of twins compared by the leading metric.
+    """
+    differences = {
+        key: [
+            with_exchange - without
+            for name in sorted(twins.keys() & control.keys())
+            if (with_exchange := twins[name]["test"].get(key)) is not None
+            and (without := control[name]["test"].get(key)) is not None
+        ]
+        for key in metrics.keys
+    }
+    return {
+        "mean": average_metrics([twin["test"] for twin in control.values()], metrics),
+        "margin": {key: fmean(values) if values else None for key, values in differences.items()},
+        "interval": {
+            key: compute_confidence_interval(values) for key, values in differences.items()
+        },
+        "level": CONFIDENCE_LEVEL,
+        "pairs": len(differences.get(metrics.leading.key, ())),
+    }
+
+
+def compute_confidence_interval(differences: Sequence[float]) -> tuple[float, float] | None:
+    """Return the two-sided 95 % confidence interval of the mean by Student's t.
+
+    None for fewer than two differences.
+    """
+    from scipy.special import stdtrit
+
+    count = len(differences)
+    if count < 2:
+        return None
+    quantile = float(stdtrit(count - 1, 0.5 + CONFIDENCE_LEVEL / 2))
+    half_width = quantile * stdev(differences) / math.sqrt(count)
+    mean = fmean(differences)
+    return mean - half_width, mean + half_width
+
+
+def average_metrics(
+    tests: Sequence[Mapping[str, Any]], metrics: MetricSet
+) -> dict[str, float | None]:
+    """Return the mean of every metric over the twins for which it is defined.
+
+    None for a metric that is defined for no twin.
+    """
+    defined = {
+        key: [test[key] for test in tests if test.get(key) is not None] for key in metrics.keys
+    }
+    return {key: fmean(values) if values else None for key, values in defined.items()}
+
+
+def find_worst_twin(twins: Mapping[str, SummaryDict], metric: Metric) -> str | None:
+    """Return the twin with the worst test `metric`; of several, the first by name."""
+    scored = [
+        (metric.improvement(0.0, twin["test"][metric.key]), name)
+        for name, twin in twins.items()
+        if twin["test"].get(metric.key) is not None
+    ]
+    return min(scored)[1] if scored else None
+
+
+def serialize_summary(document: SummaryDict) -> str:
+    """Return canonical JSON: sorted keys, no NaN, lists of numbers on one line, newline at end."""
+    text = json.dumps(
+        _convert_to_json(document), sort_keys=True, allow_nan=False, indent=2, ensure_ascii=False
+    )
+    # A line break never occurs inside a JSON string, so only lists of numbers match.
+    text = re.sub(
+        r"\[\n\s*([-\d.eE,\s]+?)\n\s*\]",
+        lambda match: "[" + " ".join(match[1].split()) + "]",
+        text,
+    )
+    return text + "\n"
+
+
+def write_summary(document: SummaryDict, path: Path) -> None:
+    """Write the summary to `path`, which never holds an incomplete file."""
+    write_atomically(path, serialize_summary(document))
+
+
+def _summarize_twin(
+    row: ParticipantStatus, metrics: MetricSet, device: ScannerState | None = None
+) -> SummaryDict:
+    return {
+        "test": _fill_undefined(row.metrics.get("test"), metrics),
+        "validation": _fill_undefined(row.metrics.get("validation"), metrics),
+        "rounds": row.round,
+        "bytes_sent": row.sent,
+        "incarnation": row.incarnation,
+        "model": row.model,
+        "state": row.state,
+        "device": _summarize_device(device) if device and device.lifecycle else None,
+    }
+
+
+def _summarize_best_model(row: ParticipantStatus, run_state: RunState) -> SummaryDict | None:
+    """Return round and scores of a twin's best model, None if none was validated."""
+    best = row.best_score
+    if best is None:
+        return None
+    return {
+        "round": run_state.round_number(best.round),
+        "validation": best.validation,
+        "test": best.test,
+    }
+
+
+def _summarize_device(scanner: ScannerState) -> SummaryDict:
+    """Return the last state of a device, and the images and updates that were left out."""
+    return {
+        "lifecycle": scanner.lifecycle,
+        "quality": scanner.quality,
+        "status": scanner.status,
+        "images": scanner.images_arrived,
+        "left_out": scanner.images_left_out,
+        "withheld": scanner.updates_withheld,
+        "flag": scanner.model_flag or None,
+        "flags": scanner.flag_count,
+    }
+
+
+def _fill_undefined(scores: Mapping[str, Any] | None, metrics: MetricSet) -> SummaryDict:
+    """Add None for declared metrics without a value; return {} for a twin that has no scores."""
+    return {} if scores is None else {**dict.fromkeys(metrics.keys), **scores}
+
+
+def _summarize_cloud(run_state: RunState) -> SummaryDict:
+    row = run_state.cloud
+    return {
+        "merges": run_state.cloud_merges,
+        "bytes_sent": row.sent if row else 0,
+        "missed": sum(twin.cloud_misses for twin in run_state.rows.values()),
+        "groups": [list(group) for group in run_state.cloud_groups],
+        "test": dict(run_state.cloud_scores) or None,
+    }
+
+
+def _convert_to_json(value: Any) -> Any:
+    """Convert nested mappings and sequences to dicts and lists, and infinite numbers to None."""
+    if isinstance(value, Mapping):
+        return {str(key): _convert_to_json(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_convert_to_json(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value

@@ -1,0 +1,150 @@
+"""Print the alarms of watched scanners and hand them on, each once.
+
+    with AlarmDispatcher(out, channels, say) as dispatcher:
+        dispatcher.update(logs)  # after each poll; never waits for a channel
+
+`alarms.json` in the folder of the twins remembers what each channel was given, so that a restart
+neither repeats an alarm nor loses one that could not be delivered.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from p2pftl.atomic_write import write_atomically
+from p2pftl.scanner.monitor.alarm_channels import AlarmChannel
+from p2pftl.scanner.monitor.alarms import Alarm, find_alarms
+from p2pftl.scanner.state.log import DeviceLog
+
+ALARMS_FILE = "alarms.json"
+TERMINAL = "terminal"
+FIRST_RETRY_S, LAST_RETRY_S = 10.0, 3600.0  # the pause doubles from one to the other
+
+
+class AlarmDispatcher:
+    """Says new alarms, and gives them to each channel in a thread of its own.
+
+    Args:
+        out: folder of the twins
+        channels: receivers besides `say`
+        say: prints a line of text
+
+    Attributes:
+        alarms: conditions of all scanners at the last update
+    """
+
+    def __init__(
+        self, out: Path, channels: Sequence[AlarmChannel], say: Callable[[str], None] = print
+    ) -> None:
+        self.alarms: list[Alarm] = []
+        self._file, self._say = out / ALARMS_FILE, say
+        self._heads: list[str] | None = None
+        self._delivered: dict[str, str] = {}  # "channel scanner topic" -> identity of the alarm
+        self._changed = threading.Condition()
+        self._closing = False
+        self._threads = [
+            threading.Thread(target=self._serve_channel, args=(channel,), daemon=True)
+            for channel in channels
+        ]
+
+    def __enter__(self) -> AlarmDispatcher:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Wait until each channel has had its attempt at the last alarms."""
+        with self._changed:
+            self._closing = True
+            self._changed.notify_all()
+        for thread in self._threads:
+            thread.join()
+
+    def update(self, logs: Mapping[str, DeviceLog]) -> bool:
+        """Say the alarms that are new, at first also the open ones; return whether any was new."""
+        heads = [log.head_hash for log in logs.values()]
+        if heads == self._heads:
+            return False
+        is_first, self._heads = self._heads is None, heads
+        with self._changed:
+            if is_first:  # not before: only now the folder is locked for this process
+                self._load_delivered()
+            self.alarms = [alarm for _, log in sorted(logs.items()) for alarm in find_alarms(log)]
+            news = self._list_undelivered(TERMINAL)
+            for alarm in self.alarms:
+                if alarm in news:
+                    self._say(alarm.format_line())
+                    self._mark_delivered(TERMINAL, alarm)
+                elif is_first and alarm.kind != "ok":
+                    self._say(alarm.format_line(known=True))
+            self._changed.notify_all()
+        return bool(news)
+
+    def _serve_channel(self, channel: AlarmChannel) -> None:
+        name = hashlib.sha256(os.fsencode(f"{channel.option} {channel.target}")).hexdigest()[:16]
+        failed: list[Alarm] = []
+        pause = FIRST_RETRY_S
+        while True:
+            with self._changed:
+                self._changed.wait_for(
+                    lambda: self._closing or self._list_undelivered(name) != failed,  # noqa: B023
+                    pause if failed else None,
+                )
+                alarms = self._list_undelivered(name)
+                if self._closing and alarms == failed:
+                    return
+            pause = min(2 * pause, LAST_RETRY_S) if failed else FIRST_RETRY_S
+            failed = self._send_alarms(channel, name, alarms)
+
+    def _send_alarms(self, channel: AlarmChannel, name: str, alarms: list[Alarm]) -> list[Alarm]:
+        """Send alarms and return those that failed; a channel that hangs is waited for once."""
+        failed, hangs = [], False
+        for alarm in alarms:
+            problem = "timed out"
+            try:
+                problem = problem if hangs else channel.send(alarm)
+            except TimeoutError:
+                hangs = True
+            except Exception as failure:  # its message may hold the address
+                problem = getattr(failure, "strerror", None) or type(failure).__name__
+            with self._changed:
+                if not problem:
+                    self._mark_delivered(name, alarm)
+                    continue
+                failed.append(alarm)
+                when = "at the next start" if self._closing else "later"
+                self._say(
+                    f"{channel.option} failed: {problem}; the alarm of {alarm.scanner} is not"
+                    f" delivered and is tried again {when}"
+                )
+        return failed
+
+    def _list_undelivered(self, name: str) -> list[Alarm]:
+        """Return the news for a channel; an "ok" is none unless the channel heard the alarm."""
+        return [
+            alarm
+            for alarm in self.alarms
+            if self._delivered.get(f"{name} {alarm.scanner} {alarm.topic}", "ok") != alarm.identity
+        ]
+
+    def _mark_delivered(self, name: str, alarm: Alarm) -> None:
+        self._delivered[f"{name} {alarm.scanner} {alarm.topic}"] = alarm.identity
+        try:
+            write_atomically(self._file, json.dumps(self._delivered), mode=0o600, durable=True)
+        except OSError as failure:
+            self._say(
+                f"{ALARMS_FILE} cannot be written (errno {failure.errno}); a restart repeats alarms"
+            )
+
+    def _load_delivered(self) -> None:
+        try:
+            self._delivered = dict(json.loads(self._file.read_bytes()))
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, TypeError):
+            self._say(f"{ALARMS_FILE} cannot be read; open alarms are raised again")

@@ -1,0 +1,146 @@
+"""Write exams to the log of their scanner, and correct them there when more files arrive.
+
+The log is append-only. A correction is a new entry "exam", followed by "recounted": the totals of
+the tube from the exposures that are valid now.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict
+from typing import Any
+
+from p2pftl.scanner.monitor.exams import PHANTOM_PROTOCOL, Exam, assess_exam
+from p2pftl.scanner.monitor.ingest_store import DeviceRecord, Ledger
+from p2pftl.scanner.state.device_state import TUBE_TOTALS, DeviceState
+from p2pftl.scanner.state.tube import Tube
+
+# (time in POSIX seconds, number within its exam, kV, mA, s, source)
+Load = tuple[float, int, float, float, float, str]
+_QUALITY = {"rdsr": "measured", "header": "derived"}
+
+
+def record_changed_exams(ledger: Ledger, device: DeviceRecord, state: DeviceState) -> None:
+    """Queue the facts for all exams of a scanner whose files have changed.
+
+    Args:
+        ledger: the ledger
+        device: the scanner
+        state: its present state
+    """
+    changes = []
+    for study, arrived, old in ledger.changed_exams(device.name):
+        exam = _assess_study(ledger, device.name, study, arrived)
+        changes.append((study, old, _serialize_exam(exam) if exam else {}))
+    if not changes:
+        return
+    added: Counter[Load] = Counter()
+    withdrawn: Counter[Load] = Counter()
+    for study, old, new in sorted(changes, key=lambda change: _rank_exam(change[2])):
+        _record_exam(ledger, device, study, old, new)
+        before, after = Counter(_list_loads([old])), Counter(_list_loads([new]))
+        added += after - before
+        withdrawn += before - after
+    _record_tube_loads(ledger, device, state, sorted(added.elements()), bool(withdrawn))
+    _record_newest_dose(ledger, device)
+
+
+def _assess_study(ledger: Ledger, name: str, study: str, arrived: float) -> Exam | None:
+    reports = ledger.reports_of_exam(name, study)
+    if not reports and ledger.has_report(name, study):
+        return None  # its exposures were reported under another study before
+    series = [record.series_summary for record in ledger.series_of_study(name, study)]
+    return assess_exam(reports, series, arrived)
+
+
+def _serialize_exam(exam: Exam) -> dict[str, Any]:
+    dose = {**asdict(exam.dose), "notes": list(exam.dose.notes)}
+    loads = [
+        [event.t, number, *event.first_load, event.source]
+        for number, event in enumerate(exam.exposures)
+        if event.first_load
+    ]
+    return {
+        "t": dose.pop("t"),
+        "dose": dose,
+        "source": exam.source,
+        "ssde": exam.ssde,
+        "loads": loads,
+        "no load": len(exam.exposures) - len(loads),
+        "sources": max((len(event.loads) for event in exam.exposures), default=1),
+    }
+
+
+def _rank_exam(exam: Mapping[str, Any]) -> tuple[float, str]:
+    return exam.get("t", 0.0), repr(exam)
+
+
+def _list_loads(exams: Iterable[Mapping[str, Any]]) -> list[Load]:
+    return [tuple(load) for exam in exams for load in exam.get("loads", ())]
+
+
+def _record_exam(
+    ledger: Ledger, device: DeviceRecord, study: str, old: Mapping[str, Any], new: Mapping[str, Any]
+) -> None:
+    """Save an exam and log its dose if that has changed; `old` and `new` are empty for none."""
+    is_patient = bool(new) and new["dose"]["protocol"] != PHANTOM_PROTOCOL
+    ledger.save_exam(device.name, study, new["t"] if is_patient else None, new)
+    ledger.count_outcome("no load", new.get("no load", 0) - old.get("no load", 0))
+    if old.get("source") == "header" and new.get("source") == "rdsr":
+        ledger.count_outcome("late")
+    if any(old.get(key) != new.get(key) for key in ("t", "dose")):
+        data = {"exam": study, "dose": new.get("dose")}
+        if old:
+            data["replaces"] = "estimate" if old["source"] == "header" else "report"
+        ledger.queue_fact(device, "exam", (new or old)["t"], new.get("source", "rdsr"), data)
+    if new.get("sources", 1) > old.get("sources", 1):
+        values = {"attributes.tube.sources": new["sources"]}
+        ledger.queue_fact(device, "observed", new["t"], "rdsr", {"values": values})
+
+
+def _record_tube_loads(
+    ledger: Ledger, device: DeviceRecord, state: DeviceState, added: list[Load], withdrawn: bool
+) -> None:
+    """Log new exposures, and count the tube anew unless they just follow the earlier ones.
+
+    Heat, and with it wear, depends on the pauses between exposures, so their order matters.
+    """
+    for t, _, kvp, ma, seconds, source in added:
+        load = {"kvp": kvp, "ma": ma, "s": seconds, "quality": _QUALITY[source]}
+        ledger.queue_fact(device, "exposed", t, source, load)
+    installed, last = state.get("tube.installed"), device.last_exposure
+    in_order = not added or all(t is None or t < added[0][0] for t in (installed, last))
+    if added:
+        device.last_exposure = added[-1][0] if last is None else max(last, added[-1][0])
+    if in_order and not withdrawn:
+        return
+    loads = sorted(_list_loads(ledger.all_exams(device.name)))
+    loads = [load for load in loads if installed is None or load[0] >= installed]
+    t, source = (loads[-1][0], loads[-1][5]) if loads else (installed or last or 0.0, "rdsr")
+    tube = Tube(wear=state.wear, t=loads[0][0] if loads else t)
+    for start, _, kvp, ma, seconds, _ in loads:
+        tube = tube.cool_until(start).expose(kvp, ma, seconds)
+    totals = {name: getattr(tube, name) for name in ("t", *TUBE_TOTALS)}
+    ledger.queue_fact(device, "recounted", t, source, {"tube": totals, "quality": _QUALITY[source]})
+
+
+def _record_newest_dose(ledger: Ledger, device: DeviceRecord) -> None:
+    """Show the dose of the newest exam of a patient in the state, whichever arrived last."""
+    exam = max(ledger.newest_exams(device.name), key=_rank_exam, default={})
+    dose = exam.get("dose", {})
+    shown = [exam[key] for key in ("t", "source", "dose", "ssde")] if exam else []
+    if shown == device.recorded_dose:
+        return
+    t, source = (shown or device.recorded_dose)[:2]
+    device.recorded_dose = shown
+    ledger.mark_changed(device)
+    values = {
+        "config.ctdi_mGy": dose.get("ctdi"),
+        "config.ctdi_phantom": dose.get("ctdi_phantom"),
+        "config.ssde_mGy": exam.get("ssde"),
+    }
+    ledger.queue_fact(device, "observed", t, source, {"values": values})
+    quality = "derived" if dose.get("estimated") else "measured"
+    total = {"config.dlp_mGy_cm": dose.get("dlp")}
+    ledger.queue_fact(device, "observed", t, source, {"values": total, "quality": quality})

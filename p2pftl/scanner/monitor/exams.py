@@ -1,0 +1,138 @@
+"""Work out the dose and the tube load of one exam from its dose reports and images.
+
+The result depends on which files are there, never on their order or on the key of the hashes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from p2pftl.scanner.readers.irradiation import (
+    IrradiationEvent,
+    SeriesSummary,
+    estimate_irradiations,
+)
+from p2pftl.scanner.readers.protocol_names import label_protocol
+from p2pftl.scanner.readers.rdsr import DoseReport
+from p2pftl.scanner.state.exam_doses import ExamDose
+
+PHANTOM_PROTOCOL = "QA phantom"
+TOTAL_TOLERANCE = 0.02  # scanners round the total, some to whole mGy cm
+
+
+@dataclass(frozen=True)
+class Exam:
+    """What is known about one exam.
+
+    Attributes:
+        dose: its dose
+        source: rdsr or header
+        ssde: size specific dose estimate of the main scan, mGy; None if unknown
+        exposures: the irradiation events that load the tube, each with a time
+    """
+
+    dose: ExamDose
+    source: str
+    ssde: float | None
+    exposures: tuple[IrradiationEvent, ...]
+
+
+def assess_exam(
+    reports: Sequence[DoseReport], series: Sequence[SeriesSummary], arrived: float
+) -> Exam | None:
+    """Combine the files of one study on one scanner; None if they show no exposure.
+
+    Args:
+        reports: its dose reports
+        series: its series
+        arrived: time for an exam whose files have none, POSIX seconds
+    """
+    estimates = estimate_irradiations(series)
+    reports = _drop_superseded_reports(reports)
+    reported = list({event.key: event for report in reports for event in report.events}.values())
+    if not reports and not estimates:
+        return None
+    events = reported or estimates
+    dlp, complete, notes = _total_dlp(reports, events)
+    times = [event.t for event in events] + [report.t for report in reports]
+    t = min((time for time in times if time is not None), default=arrived)
+    main, from_images = _select_main_scan(events), _select_main_scan(estimates)
+    protocol = label_protocol(
+        [*(report.protocol for report in reversed(reports)), main.protocol, from_images.protocol],
+        main.region or from_images.region,
+        main.mode,
+    )
+    if any(item.phantom for item in reports) or any(item.phantom for item in series):
+        protocol = PHANTOM_PROTOCOL
+    dose = ExamDose(
+        t, protocol, dlp, main.ctdi, main.ctdi_phantom, not complete, len(events), notes
+    )
+    # reports made from dose screens have doses only; the images then know more about the tube
+    if estimates and not any(event.first_load for event in reported):
+        events = estimates
+    exposures = tuple(replace(event, t=t) if event.t is None else event for event in events)
+    return Exam(dose, "rdsr" if reports else "header", main.ssde, exposures)
+
+
+def _drop_superseded_reports(reports: Sequence[DoseReport]) -> list[DoseReport]:
+    """Return the reports that no other one repeats in full, the newest last.
+
+    Siemens sends a growing report after each scan, but a separate one for a continued study.
+    """
+    reports = [report for report in reports if not report.dose_page] or reports
+    ordered = sorted(
+        reports,
+        key=lambda report: (
+            len(report.events),
+            report.written or 0.0,
+            report.total_dlp or 0.0,
+            [event.content_key for event in report.events],
+        ),
+    )
+    keys = [{event.key for event in report.events} for report in ordered]
+    kept = [
+        report
+        for number, report in enumerate(ordered)
+        if not any(keys[number] <= later for later in keys[number + 1 :])
+    ]
+    return sorted(kept, key=lambda report: report.written or 0.0)
+
+
+def _total_dlp(
+    reports: Sequence[DoseReport], events: Sequence[IrradiationEvent]
+) -> tuple[float | None, bool, tuple[str, ...]]:
+    """Return (total DLP in mGy cm, whether it is measured and complete, notes)."""
+    notes = sorted({f"left out: {name}" for report in reports for name in report.odd_values})
+    missing = sum(report.missing_events for report in reports)
+    if missing:
+        notes.append(f"exposures missing in the report: {missing}")
+    doses = [event.dlp for event in events if event.dlp is not None]
+    summed = round(math.fsum(doses), 4) if doses else None
+    # GE and Canon give no dose for scouts
+    complete = not missing and all(
+        event.source == "rdsr" and (event.dlp or event.mode == "constant angle") for event in events
+    )
+    totals = [report.total_dlp for report in reports if report.total_dlp is not None]
+    overlap = sum(len(report.events) for report in reports) > len(events)
+    if not reports or len(totals) < len(reports) or overlap:
+        return summed, complete and bool(events), tuple(notes)
+    total = round(math.fsum(totals), 4)
+    if complete and summed and abs(total - summed) > max(1.0, TOTAL_TOLERANCE * total):
+        notes.append(f"the exposures add up to {summed:g} mGy cm, not to the report's total")
+    return total, True, tuple(notes)
+
+
+def _select_main_scan(events: Sequence[IrradiationEvent]) -> IrradiationEvent:
+    """Return the scan with the largest DLP, or one without values if there are scouts only.
+
+    If a moving scan has no DLP, bolus tracking must not stand in for it: the longest is taken.
+    """
+    scans = [event for event in events if event.mode != "constant angle"]
+    by_dose = all(event.dlp or event.mode == "stationary" for event in scans)
+    return max(
+        scans,
+        key=lambda event: (event.dlp or 0.0 if by_dose else 0.0, event.length_mm or 0.0),
+        default=IrradiationEvent("", "", None, "header", None, ()),
+    )

@@ -1,0 +1,334 @@
+"""Measure and judge DICOM images of phantoms or patients that a user supplies.
+
+Phantoms are judged for each scanner and protocol, study by study in order of time. A study with
+several images counts once, with the median of each value. A second study on the same day confirms
+or clears an alarm. Messages name files by number, because a file name may contain a patient's name.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.data.dicom.slice_file import open_dicom_file
+from p2pftl.data.files import list_files
+from p2pftl.errors import DataError
+from p2pftl.scanner.monitor.phantom_reading import (
+    MeasuredSlice,
+    combine_phantom_slices,
+    measure_phantom_slice,
+)
+from p2pftl.scanner.qa import surrogates
+from p2pftl.scanner.qa.limits import HuRanges, LimitRule, find_rules
+from p2pftl.scanner.qa.protocol import PhantomReading
+from p2pftl.scanner.qa.protocol_charts import PhantomScan, record_phantom_scan
+from p2pftl.scanner.qa.surrogates import SurrogateReading
+from p2pftl.scanner.qa.verdicts import QaPolicy
+from p2pftl.scanner.readers import headers
+from p2pftl.scanner.readers.header_text import Salt, describe_model
+from p2pftl.scanner.readers.headers import NO_SITE_RULE, AcquisitionParameters, SitePhantomRule
+from p2pftl.scanner.readers.hounsfield_image import measure_frames
+from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+Pixels = npt.NDArray[np.float32]
+
+
+@dataclass(frozen=True)
+class PhantomImage:
+    """A measured image of a phantom.
+
+    Attributes:
+        file_number: number of its file, from 1
+        acquisition: values of its header
+        measured: result of `measure_phantom_slice`
+    """
+
+    file_number: int
+    acquisition: AcquisitionParameters
+    measured: MeasuredSlice
+
+
+@dataclass(frozen=True)
+class PatientSlice:
+    """A measured slice of a patient.
+
+    Attributes:
+        file_number: number of its file, from 1
+        acquisition: values of its header
+        surrogate_values: values measured in it
+    """
+
+    file_number: int
+    acquisition: AcquisitionParameters
+    surrogate_values: SurrogateReading
+
+
+@dataclass(frozen=True)
+class PhantomCheck:
+    """Result for the phantom of one study.
+
+    Attributes:
+        day: days since the first study of this scanner and protocol, None if the header has no time
+        image_count: number of images in the study
+        values: median of each value: the fields of `PhantomReading`, or material -> HU
+        status: pass, warn or fail, "" if it was not judged
+        reasons: why it is not a pass
+        ranges: material -> lowest and highest HU allowed; None for water
+    """
+
+    day: float | None
+    image_count: int
+    values: Mapping[str, float]
+    status: str
+    reasons: tuple[str, ...]
+    ranges: HuRanges | None = None
+
+    @property
+    def reading(self) -> PhantomReading:
+        """The values of a water phantom."""
+        return PhantomReading(**self.values)
+
+
+@dataclass(frozen=True)
+class PhantomCheckReport:
+    """Results for all phantom images.
+
+    Attributes:
+        checks: scanner and protocol as text -> results of its studies
+        refused: error code -> numbers of the files that could not be used
+        left_out: reason -> number of phantom images that were not judged
+        rules: rules of the site that held for a scan
+    """
+
+    checks: Mapping[str, Sequence[PhantomCheck]]
+    refused: Mapping[str, Sequence[int]]
+    left_out: Mapping[str, int]
+    rules: Sequence[LimitRule]
+
+
+@dataclass(frozen=True)
+class SurrogateCheck:
+    """Result for the patient slices of one scanner.
+
+    Attributes:
+        image_count: number of slices
+        medians: medians of air, fat and aorta, None for a tissue that was never found
+        status: pass or warn
+        reasons: why it is not a pass
+    """
+
+    image_count: int
+    medians: SurrogateReading
+    status: str
+    reasons: tuple[str, ...]
+
+
+MeasuredImage = TypeVar("MeasuredImage", "PhantomImage", "PatientSlice")
+
+
+def check_phantom_files(
+    places: Sequence[Path],
+    policy: QaPolicy | None = None,
+    scanner: str = "",
+    site: SitePhantomRule = NO_SITE_RULE,
+) -> PhantomCheckReport:
+    """Measure and judge the phantoms in files and folders.
+
+    Args:
+        places: files and folders
+        policy: limits and chart parameters
+        scanner: name under which `policy` knows the scanner, besides its model and vendor
+        site: has the kernels that the site has added
+
+    Raises:
+        DataError: E301 if no file shows a phantom, E338 if none shows one that is judged; E307,
+            E308 if a folder cannot be read; the error of the file if there is only one
+    """
+    images, refused = _measure_files(places, _measure_phantom, "water phantom", site)
+    policy = policy or QaPolicy()
+    groups: dict[tuple[str, str], list[PhantomImage]] = {}
+    for image in images:
+        device = image.acquisition.device
+        title = describe_model(device.vendor, device.model)
+        groups.setdefault((device.key, title), []).append(image)
+    titles = _make_unique_titles([(title, group) for (_, title), group in groups.items()])
+    checks: dict[str, list[PhantomCheck]] = {}
+    left_out, rules = Counter[str](), []
+    for title, group in titles.items():
+        device = group[0].acquisition.device
+        names = (scanner, device.model, device.vendor)
+        scans, reasons = _combine_studies(group)
+        left_out.update(reasons)
+        rules += [rule for scan in scans for rule in find_rules(policy, names, scan.protocol)]
+        for label, results in _judge_scans(scans, policy, names).items():
+            checks[f"{title}: {label}"] = results
+    if not checks:
+        reasons_text = "; ".join(sorted(left_out))
+        fix = "give a water phantom, CatPhan CTP404 or CTP486, or ACR module 1"
+        raise DataError("E338", f"nothing to judge in these images: {reasons_text}", fix=fix)
+    return PhantomCheckReport(checks, refused, left_out, rules)
+
+
+def check_patient_slices(
+    places: Sequence[Path],
+) -> tuple[dict[str, SurrogateCheck], Mapping[str, Sequence[int]]]:
+    """Check the calibration by air, fat and aorta in patient slices.
+
+    Return scanner -> result, and error code -> numbers of the files that could not be used. The
+    errors are those of `check_phantom_files`.
+    """
+    slices, refused = _measure_files(places, _measure_patient, "slice of the trunk")
+    groups: dict[tuple[str, str], list[PatientSlice]] = {}
+    for patient_slice in slices:
+        device = patient_slice.acquisition.device
+        title = describe_model(device.vendor, device.model)
+        groups.setdefault((device.key, title), []).append(patient_slice)
+    titles = _make_unique_titles([(title, group) for (_, title), group in groups.items()])
+    checks = {}
+    for title, group in titles.items():
+        readings = [patient_slice.surrogate_values for patient_slice in group]
+        status, reasons = surrogates.judge_surrogates(readings)
+        medians = SurrogateReading(
+            air=surrogates.compute_surrogate_median(readings, "air"),
+            fat=surrogates.compute_surrogate_median(readings, "fat"),
+            aorta=surrogates.compute_surrogate_median(readings, "aorta"),
+        )
+        checks[title] = SurrogateCheck(len(group), medians, status, reasons)
+    return checks, refused
+
+
+def _make_unique_titles(
+    groups: Sequence[tuple[str, list[MeasuredImage]]],
+) -> dict[str, list[MeasuredImage]]:
+    """Return title -> images; a title that occurs twice gets the number of its first file."""
+    titles = [title for title, _ in groups]
+    return {
+        f"{title} (from file {images[0].file_number})" if titles.count(title) > 1 else title: images
+        for title, images in groups
+    }
+
+
+def _measure_files(
+    places: Sequence[Path],
+    measure: Callable[[int, Pixels, float, AcquisitionParameters], MeasuredImage],
+    what: str,
+    site: SitePhantomRule = NO_SITE_RULE,
+) -> tuple[list[MeasuredImage], Mapping[str, Sequence[int]]]:
+    """Measure each image in files and folders once.
+
+    Return the images, and error code -> numbers of the files that could not be used.
+
+    Args:
+        places: files and folders
+        measure: called with the number of a file, and a slice as `measure_frames` gives it
+        what: the kind of image, for error messages
+        site: has the kernels that the site has added
+    """
+    for place in places:
+        if not place.exists():
+            raise DataError(
+                "E301", "no such file or folder", where=place.name, fix="check the path"
+            )
+    files = [
+        file for place in places for file in (list_files(place) if place.is_dir() else [place])
+    ]
+    if not files:
+        raise DataError(
+            "E301", "no file here", fix=f"give DICOM files of a {what}, or their folder"
+        )
+    salt = Salt(secrets.token_bytes(32))
+    images: list[MeasuredImage] = []
+    refused: dict[str, list[int]] = {}
+    instances: set[str] = set()
+    for number, file in enumerate(files, 1):
+        try:
+            slices = _measure_file(file, f"file {number}", salt, site, partial(measure, number))
+        except DataError as problem:
+            if len(files) == 1:
+                raise
+            refused.setdefault(problem.code, []).append(number)
+            continue
+        if slices[0].acquisition.instance not in instances:  # else a copy under another name
+            instances.add(slices[0].acquisition.instance)
+            images += slices
+    if not images:
+        codes = ", ".join(f"{code} {len(numbers)}" for code, numbers in sorted(refused.items()))
+        raise DataError(
+            "E301", f"no {what} in {len(files)} files ({codes})", fix="give the right series"
+        )
+    return images, refused
+
+
+def _measure_file(
+    file: Path,
+    where: str,
+    salt: Salt,
+    site: SitePhantomRule,
+    measure: Callable[[Pixels, float, AcquisitionParameters], MeasuredImage],
+) -> list[MeasuredImage]:
+    with open_dicom_file(file, where) as stream:
+        return measure_frames(
+            stream, where, headers.read_frames(stream, where, salt, site), measure
+        )
+
+
+def _measure_phantom(
+    number: int, hu: Pixels, pixel_mm: float, acquisition: AcquisitionParameters
+) -> PhantomImage:
+    return PhantomImage(number, acquisition, measure_phantom_slice(hu, pixel_mm, acquisition))
+
+
+def _measure_patient(
+    number: int, hu: Pixels, pixel_mm: float, acquisition: AcquisitionParameters
+) -> PatientSlice:
+    if acquisition.phantom:
+        raise DataError(
+            "E319", "a phantom, not a patient", where=f"file {number}", fix="leave --patients out"
+        )
+    return PatientSlice(number, acquisition, surrogates.measure_surrogates(hu, pixel_mm))
+
+
+def _combine_studies(images: Sequence[PhantomImage]) -> tuple[list[PhantomScan], list[str]]:
+    """Return the scans of one scanner in order of time, and the reason for each image left out."""
+    studies: dict[str, list[MeasuredSlice]] = {}
+    for image in images:
+        studies.setdefault(image.acquisition.study, []).append(image.measured)
+    results = [combine_phantom_slices(study) for study in studies.values()]
+    scans = [scan for found, _ in results for scan in found]
+    scans.sort(key=lambda scan: (scan.t is None, scan.t or 0.0, scan.protocol.label))
+    return scans, [reason for _, reasons in results for reason in reasons]
+
+
+def _judge_scans(
+    scans: Sequence[PhantomScan], policy: QaPolicy, names: Sequence[str | None]
+) -> dict[str, list[PhantomCheck]]:
+    """Judge the scans of one scanner, and return protocol -> results."""
+    log = DeviceLog.create("phantom", 0.0, source="qa")
+    checks: dict[str, list[PhantomCheck]] = {}
+    first: dict[str, float] = {}
+    for scan in scans:
+        data = record_phantom_scan(log, scan, policy, names)
+        label = data["protocol"] if data else scan.protocol.label
+        day = None
+        if scan.t is not None:
+            day = (scan.t - first.setdefault(label, scan.t)) / SECONDS_PER_DAY
+        if data:
+            status, reason = data["values"]["status"], data["values"]["reason"]
+            ranges = data.get("ranges")
+        else:
+            cause = "no time in the header" if day is None else "same time as the one before"
+            status, reason = "", f"{cause}: not judged"
+            ranges = None if scan.protocol.diameter_cm else {}
+        reasons = tuple(filter(None, reason.split("; ")))
+        check = PhantomCheck(day, scan.image_count, scan.values, status, reasons, ranges)
+        checks.setdefault(label, []).append(check)
+    return checks

@@ -1,0 +1,515 @@
+"""Ingest of DICOM files: read the images and dose reports of scanners into the logs of their twins.
+
+    with DicomIngest(Path("twins")) as ingest:
+        ingest.ingest_file(path, "file 1", now)  # an image or a dose report
+        ingest.finish_series(now)  # record configuration and exposures of complete series
+        ingest.commit()  # save, and write to twins/NAME.device.jsonl
+
+Each image counts once, whatever its file is called and however often it arrives. The configuration
+of a series is recorded when no image of it arrived for `series_timeout` seconds, its exposure after
+`report_timeout` seconds. A dose report replaces that estimate whenever it arrives. `now` is the
+caller's clock, POSIX seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from p2pftl.data.dicom.slice_file import open_dicom_file
+from p2pftl.data.files import translate_os_error
+from p2pftl.errors import CheckpointError, DataError, P2pftlError
+from p2pftl.scanner.monitor.exam_log import record_changed_exams
+from p2pftl.scanner.monitor.ingest_store import (
+    SERIES_DESCRIBED,
+    SERIES_DONE,
+    SERIES_OPEN,
+    DeviceRecord,
+    Ledger,
+    SeriesRecord,
+)
+from p2pftl.scanner.monitor.left_out import ODD_VALUE
+from p2pftl.scanner.monitor.phantom_reading import UNJUDGED_PHANTOM, measure_received_phantom
+from p2pftl.scanner.readers import headers, rdsr
+from p2pftl.scanner.readers.dicom_header import read_dicom_header
+from p2pftl.scanner.readers.dose_page import parse_dose_page
+from p2pftl.scanner.readers.headers import (
+    NO_SITE_RULE,
+    AcquisitionParameters,
+    DeviceIdentity,
+    SitePhantomRule,
+)
+from p2pftl.scanner.readers.irradiation import SeriesSummary
+from p2pftl.scanner.state.device_state import DeviceState
+from p2pftl.scanner.state.log import DeviceLog, append_log_entries, load_device_log
+from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
+
+SERIES_QUIET_S, DOSE_REPORT_WAIT_S = 5.0, 600.0
+FILE_GONE = "gone"  # the file was deleted before it was read
+NOT_DICOM = "other"  # not DICOM, and its name does not suggest it
+# the state shows these of the newest exam, not of the newest series
+_EXAM_PATHS = ("config.ctdi_mGy", "config.ctdi_phantom")
+
+
+@dataclass(frozen=True)
+class IngestResult:
+    """Result of reading one file.
+
+    Attributes:
+        outcome: image, phantom, report, again (a duplicate), other, gone, a key of
+            `left_out.SET_ASIDE`, or an error code
+        twin: name of the twin that the file belongs to, "" if unknown
+    """
+
+    outcome: str
+    twin: str = ""
+
+    @property
+    def refused(self) -> bool:
+        return self.outcome.startswith("E")
+
+
+class DicomIngest:
+    """Ingest into the twins of one folder, which holds a log NAME.device.jsonl each and a ledger.
+
+    Args:
+        out: folder of the twins, created if missing
+        site: rule by which the site marks images of phantoms
+
+    Attributes:
+        ledger: counts, unfinished series and pending facts
+        logs: name of the twin -> its log
+
+    Raises:
+        UsageError: E510 if the folder cannot be written, E512 if another process uses it
+        CheckpointError: E501, E502, E505, E509 if the ledger or a log cannot be read or written
+    """
+
+    def __init__(self, out: Path, site: SitePhantomRule = NO_SITE_RULE) -> None:
+        self.out, self._site = out, site
+        self.ledger = Ledger(out)
+        self.logs: dict[str, DeviceLog] = {}
+        try:
+            self._restore()
+        except BaseException:
+            self.ledger.close()
+            raise
+
+    def __enter__(self) -> DicomIngest:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.ledger.close()
+
+    def log_path(self, name: str) -> Path:
+        """Return the path of a twin's log."""
+        return self.out / f"{name}{DEVICE_LOG_SUFFIX}"
+
+    def ingest_file(
+        self, path: Path, where: str, now: float, previous_outcome: str = ""
+    ) -> IngestResult:
+        """Read one file and store what it contains.
+
+        Args:
+            path: path of the file
+            where: name of the file for messages; its path may contain a patient's name
+            now: time of arrival, POSIX seconds
+            previous_outcome: outcome of the same file when it was read before, so that it is not
+                counted twice
+        """
+        new_phantom, readings = False, []
+        try:
+            with _open_readable(path, where) as file:
+                content = self._read(file, where)
+                if isinstance(content, list) and content[0].phantom:
+                    new_phantom = not self.ledger.is_known(content[0].instance)
+                    if new_phantom:
+                        readings = measure_received_phantom(file, content, now, where)
+        except DataError as problem:
+            result = IngestResult(_classify_refusal(path, problem.code))
+        else:
+            if isinstance(content, str):
+                result = IngestResult(content)
+            elif isinstance(content, rdsr.DoseReport):
+                result = self._add_dose_report(content, now, previous_outcome)
+            else:
+                result = self._add_image(content, now, previous_outcome)
+                for reading in readings:
+                    self.ledger.save_reading(result.twin, content[0].study, now, reading)
+                if new_phantom and not readings:
+                    self.ledger.count_outcome(UNJUDGED_PHANTOM)
+        counted_before = is_counted_outcome(previous_outcome)
+        if result.outcome == FILE_GONE or (result.outcome == "again" and counted_before):
+            return result
+        if previous_outcome and not counted_before:
+            # the file is complete now, or has another error
+            self.ledger.count_outcome(previous_outcome, -1)
+        self.ledger.count_outcome(result.outcome)
+        return result
+
+    def finish_series(
+        self, now: float, *, series_timeout: float = 0.0, report_timeout: float = 0.0
+    ) -> None:
+        """Record the configuration and the exposures of complete series, and the counts.
+
+        Args:
+            now: present time, POSIX seconds
+            series_timeout: seconds without a new image after which the configuration is recorded
+            report_timeout: seconds without a new image after which the exposures are recorded
+        """
+        unfinished = self.ledger.unfinished_series()
+        complete = [
+            series
+            for series in unfinished
+            if series.stage == SERIES_OPEN and series.quiet_seconds(now) >= series_timeout
+        ]
+        for series in sorted(complete, key=lambda series: _rank_series(series, now)):
+            self._record_configuration(series.name, series.series_summary.study, now)
+            self.ledger.save_series(replace(series, stage=SERIES_DESCRIBED))
+        report_timeout = max(report_timeout, series_timeout)
+        for series in unfinished:
+            if series.quiet_seconds(now) >= report_timeout:
+                self.ledger.save_series(replace(series, stage=SERIES_DONE))
+                self.ledger.mark_exam_changed(series.name, series.series_summary.study, now)
+        for name, device in sorted(self.ledger.device_records.items()):
+            record_changed_exams(self.ledger, device, self._get_state(name))
+            self._record_counts(device, now)
+
+    def add_fact(
+        self, name: str, kind: str, t: float, source: str, data: Mapping[str, Any]
+    ) -> None:
+        """Add a fact, such as a service, to the log of twin `name`; `commit` writes it."""
+        self.ledger.queue_fact(self.ledger.device_records[name], kind, t, source, data)
+
+    def commit(self) -> None:
+        """Save the ledger and write the pending facts to the logs.
+
+        Raises:
+            CheckpointError: E509 if a file cannot be written
+        """
+        self.ledger.commit()
+        pending = self.ledger.pending_facts()
+        if not pending:
+            return
+        heads = {}
+        for name in sorted({fact.name for fact in pending}):
+            log = self.logs.get(name)
+            since = 0 if log is None else len(log)
+            for fact in pending:
+                if fact.name != name:
+                    continue
+                if log is None:
+                    log = DeviceLog.create(name, fact.t, source=fact.source)
+                elif fact.entry >= len(log):  # else it was written before a crash
+                    log.record(fact.kind, fact.t, fact.source, fact.data)
+            if log is not None:
+                append_log_entries(self.log_path(name), log, since)
+                self.logs[name], heads[name] = log, log.head_hash
+        self.ledger.remove_written_facts(pending, heads)
+        self.ledger.commit()
+
+    # ------------------------------------------------------------------ reading
+
+    def _read(self, file: Any, where: str) -> list[AcquisitionParameters] | rdsr.DoseReport | str:
+        """Return the frames of an image, a dose report, or why the file is set aside."""
+        kind, data = read_dicom_header(file, where)
+        match kind:
+            case "image":
+                return headers.parse_frames(data, where, self.ledger.salt, self._site)
+            case "report":
+                return rdsr.parse_dose_report(data, where, self.ledger.salt, self._site)
+            case "dose page":
+                return parse_dose_page(data, self.ledger.salt, self._site)
+            case "foreign":
+                raise DataError("E319", "is not of a CT scanner", where=where, fix="leave it out")
+        return kind
+
+    def _add_image(
+        self, frames: list[AcquisitionParameters], now: float, previous_outcome: str
+    ) -> IngestResult:
+        image = frames[0]
+        t = now if image.t is None else image.t
+        device = self._find_or_add_device(image.device, image.study, t)
+        if not self.ledger.remember_key(image.instance):
+            return self._count_duplicate(device, previous_outcome)
+        self.ledger.save_study(image.study, device.name)
+        self._count_odd_values(name for frame in frames for name in frame.odd_values)
+        known = self.ledger.find_series(device.name, image.series)
+        candidates: list[Mapping[str, Any]] = [_extract_image_values(frame) for frame in frames]
+        if known is None:
+            device.studies += 1
+            summary = SeriesSummary.from_image(image)
+        else:
+            summary = known.series_summary.add_image(image)
+            candidates.append(known.image)
+        for frame in frames[1:]:
+            summary = summary.add_image(frame)
+        # a finished series is opened again, so that a pause in the transfer changes no value
+        values = min(candidates, key=_make_image_sort_key)
+        self.ledger.save_series(SeriesRecord(device.name, summary, SERIES_OPEN, now, values))
+        device.images += 1
+        device.phantoms += image.phantom
+        if image.t is not None and (device.last_header is None or image.t > device.last_header):
+            device.last_header, device.lag_s = image.t, now - image.t
+        self.ledger.mark_changed(device)
+        return IngestResult("phantom" if image.phantom else "image", device.name)
+
+    def _add_dose_report(
+        self, report: rdsr.DoseReport, now: float, previous_outcome: str
+    ) -> IngestResult:
+        t = now if report.t is None else report.t
+        device = self._find_or_add_device(report.device, report.study, t)
+        if not self.ledger.remember_key(report.instance):
+            return self._count_duplicate(device, previous_outcome)
+        self.ledger.save_study(report.study, device.name)
+        self.ledger.save_report(device.name, report, now)
+        self._count_odd_values(report.odd_values)
+        device.gaps = (device.gaps or 0) + report.missing_events
+        device.last_rdsr = max(t, t if device.last_rdsr is None else device.last_rdsr)
+        self.ledger.mark_changed(device)
+        return IngestResult("report", device.name)
+
+    def _count_odd_values(self, names: Iterable[str]) -> None:
+        for name in set(names):
+            self.ledger.count_outcome(ODD_VALUE + name)
+
+    def _get_state(self, name: str) -> DeviceState:
+        return self.logs[name].state if name in self.logs else DeviceState()
+
+    def _count_duplicate(self, device: DeviceRecord, previous_outcome: str) -> IngestResult:
+        device.duplicates += not is_counted_outcome(previous_outcome)
+        self.ledger.mark_changed(device)
+        return IngestResult("again", device.name)
+
+    def _find_or_add_device(self, file: DeviceIdentity, study: str, t: float) -> DeviceRecord:
+        """Return the twin that a file belongs to, or add one.
+
+        It is found by its key; by its station, if the twin had no serial number so far (GE writes
+        it into reports, not into images); or by the study, if the file or the twin does not
+        identify its scanner.
+        """
+        devices = self.ledger.device_records
+        name = self.ledger.find_device(file.key)
+        at_station = self.ledger.find_device(file.station_key or "") if name is None else None
+        if at_station and devices[at_station].serial is None:
+            name, devices[at_station].serial = at_station, file.serial
+            values = {"attributes.serial_hmac": file.serial}
+            self.ledger.queue_fact(devices[name], "observed", t, "header", {"values": values})
+        if name is None and (known := self.ledger.find_study(study)):
+            candidate = devices[known]
+            if candidate.vendor == file.vendor and (candidate.anonymous or file.anonymous):
+                name = candidate.name
+        if name is None:
+            name = self._add_device(file, t)
+        for key in filter(None, (file.key, file.station_key)):
+            self.ledger.bind_device_key(key, name)
+        return devices[name]
+
+    def _add_device(self, file: DeviceIdentity, t: float) -> str:
+        """Add a twin named after the vendor, as siemens-1, and return its name."""
+        vendors = [device.vendor for device in self.ledger.device_records.values()]
+        name = f"{file.vendor.lower()}-{1 + vendors.count(file.vendor)}"
+        device = DeviceRecord(name, file.vendor, file.model, file.serial, file.anonymous)
+        self.ledger.add_device(device)
+        self.ledger.queue_fact(device, "created", t, "header", {})
+        values = {
+            "attributes.vendor": file.vendor,
+            "attributes.model": file.model,
+            "attributes.serial_hmac": file.serial,
+        }
+        self.ledger.queue_fact(device, "observed", t, "header", {"values": values})
+        return name
+
+    # ------------------------------------------------------------------ recording
+
+    def _record_configuration(self, name: str, study: str, now: float) -> None:
+        """Record the configuration of the newest series of a study, unless a newer one is known.
+
+        Phantoms and reformatted series are skipped.
+        """
+        device = self.ledger.device_records[name]
+        candidates = [
+            series
+            for series in self.ledger.series_of_study(name, study)
+            if series.series_summary.original and not series.series_summary.phantom
+        ]
+        if not candidates:
+            return
+        series = max(candidates, key=lambda series: _rank_series(series, now))
+        summary, configuration = series.series_summary, _rank_series(series, now)
+        t, last = configuration[0], device.last_configuration
+        if configuration == last or (
+            last and configuration < last and study != device.configured_by
+        ):
+            return
+        measured, derived = self._select_configuration_values(device.name, series.image)
+        for path, value in summary.averages().items():
+            for values in (measured, derived):
+                if path in values:
+                    values[path] = value
+        self.ledger.queue_fact(device, "observed", t, "header", {"values": measured})
+        self.ledger.queue_fact(
+            device, "observed", t, "header", {"values": derived, "quality": "derived"}
+        )
+        device.last_configuration, device.configured_by = configuration, study
+        device.missing = sorted(
+            path
+            for path, value in {**measured, **derived}.items()
+            if value is None and derived.get(path) is None
+        )
+        self.ledger.mark_changed(device)
+
+    def _select_configuration_values(
+        self, name: str, image: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the measured and the derived values of an image, without misleading gaps.
+
+        A missing value neither hides a known attribute of the scanner nor a measured value.
+        """
+        state = self._get_state(name)
+        measured = {
+            path: value
+            for path, value in image["values"].items()
+            if value is not None or not path.startswith("attributes.") or state.get(path) is None
+        }
+        derived = {
+            path: value
+            for path, value in image["derived"].items()
+            if value is not None or image["values"].get(path) is None
+        }
+        return measured, derived
+
+    def _record_counts(self, device: DeviceRecord, now: float) -> None:
+        names = (
+            "images",
+            "studies",
+            "phantoms",
+            "duplicates",
+            "gaps",
+            "last_header",
+            "last_rdsr",
+            "lag_s",
+            "missing",
+        )
+        values = {f"sync.{name}": getattr(device, name) for name in names}
+        if values != device.recorded_counts:
+            self.ledger.queue_fact(device, "observed", now, "log", {"values": values})
+            device.recorded_counts = values
+
+    # ------------------------------------------------------------------ after a stop
+
+    def _restore(self) -> None:
+        """Read the logs, and write the facts that a crash left pending."""
+        pending = self.ledger.pending_facts()
+        incomplete = {fact.name for fact in pending}
+        for name, device in self.ledger.device_records.items():
+            if name in incomplete:
+                _remove_partial_line(self.log_path(name))
+                if not self.log_path(name).exists():
+                    continue
+            log = self.logs[name] = load_device_log(self.log_path(name))
+            written = device.entry_count - sum(fact.name == name for fact in pending)
+            hashes = {entry.hash for entry in log.entries}
+            if len(log) < written or (device.head_hash and device.head_hash not in hashes):
+                raise CheckpointError(
+                    "E502",
+                    "the end of the log is missing, or the log was replaced",
+                    where=self.log_path(name).name,
+                    fix="restore the complete log",
+                )
+            if name not in incomplete:
+                # entries may have been added by another program
+                device.entry_count, device.head_hash = len(log), log.head_hash
+                self.ledger.mark_changed(device)
+        self.commit()
+
+
+@contextmanager
+def _open_readable(path: Path, where: str) -> Iterator[Any]:
+    """Open a DICOM file; any error in reading it becomes a DataError without path or values."""
+    try:
+        with open_dicom_file(path, where) as file:
+            yield file
+        return
+    except OSError as failure:
+        problem = translate_os_error(failure, where)
+    except P2pftlError:
+        raise
+    except Exception:  # one odd file is counted; it must not end the watch over all others
+        problem = DataError("E311", "is not well formed", where=where, fix="export it again")
+    raise problem
+
+
+def is_counted_outcome(outcome: str) -> bool:
+    """Return whether a file with this outcome was read successfully."""
+    return outcome in ("image", "phantom", "report", "again")
+
+
+def _classify_refusal(path: Path, code: str) -> str:
+    """Return the outcome of a file that could not be read, from its error code.
+
+    A file without DICOM content is an error only if its name suggests DICOM; others, such as a
+    README, may lie in the folder.
+    """
+    if code == "E301":
+        return FILE_GONE
+    if code != "E310":
+        return code
+    suffix = path.suffix.lower().lstrip(".")
+    named_as_dicom = suffix.isdigit() or suffix in ("dcm", "dicom", "ima")
+    if named_as_dicom or (not suffix and not _is_text(path)):
+        return code
+    return NOT_DICOM
+
+
+def _is_text(path: Path) -> bool:
+    """Return whether a file begins with ASCII text, as README and SHA256SUMS do."""
+    try:
+        with path.open("rb") as file:
+            start = file.read(512)
+    except OSError:
+        return False
+    return bool(start) and all(byte in b"\t\n\r" or 32 <= byte < 127 for byte in start)
+
+
+def _extract_image_values(image: AcquisitionParameters) -> dict[str, Any]:
+    """Return the values of an image that may represent its series."""
+    return {
+        "t": image.t,
+        "z": image.z,
+        "values": {path: value for path, value in image.values.items() if path not in _EXAM_PATHS},
+        "derived": dict(image.derived),
+    }
+
+
+def _make_image_sort_key(image: Mapping[str, Any]) -> tuple[float, float, str]:
+    """Sort images by time and position; the first one represents the series."""
+    numbers = [image["values"].get(path) for path in headers.NUMERIC_ATTRIBUTES]
+    return (image["t"] or 0.0, image["z"] or 0.0, repr(numbers))
+
+
+def _rank_series(series: SeriesRecord, now: float) -> tuple[float, str]:
+    summary = series.series_summary
+    return now if summary.t0 is None else summary.t0, summary.content_key
+
+
+def _remove_partial_line(path: Path) -> None:
+    """Remove an incomplete last line that a crash left; the ledger still has its fact."""
+    if not path.exists():
+        return
+    data = path.read_bytes()
+    complete = data.rfind(b"\n") + 1
+    if complete == 0:
+        path.unlink()
+    elif complete < len(data):
+        with path.open("r+b") as file:
+            file.truncate(complete)

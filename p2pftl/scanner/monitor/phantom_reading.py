@@ -1,0 +1,212 @@
+"""Measure the images of a phantom one by one, and combine those of a study into scans to judge."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
+from p2pftl.errors import DataError
+from p2pftl.scanner.qa.limits import WATER, QaProtocol
+from p2pftl.scanner.qa.phantom_ranges import ACR, ACR_MODULE_1, CATPHAN, CTP404, UNIFORM_MODULES
+from p2pftl.scanner.qa.protocol import MAX_MAS, PhantomProtocol
+from p2pftl.scanner.qa.protocol_charts import PhantomScan
+from p2pftl.scanner.readers.headers import AcquisitionParameters
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
+
+UNJUDGED_PHANTOM = "unjudged"
+UNIFORM, OTHER = "uniform", "other"
+SOLID_HU = 60.0  # a piece without a wall that is this far from water is a plastic
+UNIFORM_MODULE_HU = 30.0  # the other modules of CatPhan and ACR phantom are further from water
+MIN_CLEAR_MM = 45.0  # radius in which five regions fit side by side
+MeasuredSlice = Mapping[str, Any]
+
+
+def measure_received_phantom(
+    file: BinaryIO, frames: Sequence[AcquisitionParameters], now: float, where: str
+) -> list[dict[str, Any]]:
+    """Measure the slices of a received file that show a phantom, as `measure_phantom_slice` does.
+
+    Args:
+        file: the DICOM file
+        frames: header values of each slice
+        now: time for an image that has none, POSIX seconds
+        where: name of the file for error messages
+    """
+    from p2pftl.scanner.readers.hounsfield_image import measure_frames
+
+    try:
+        slices = measure_frames(file, where, frames, measure_phantom_slice)
+    except DataError:
+        return []
+    return [{**image, "t": now if image["t"] is None else image["t"]} for image in slices]
+
+
+def measure_phantom_slice(
+    hu: npt.ArrayLike, pixel_mm: float, image: AcquisitionParameters
+) -> dict[str, Any]:
+    """Measure one image of a phantom.
+
+    Args:
+        hu: image [n, m], HU
+        pixel_mm: pixel size, mm
+        image: values of its header
+
+    Returns:
+        JSON values: those of `analyse_phantom_image`, time `t`, `series`, the `protocol` [kV,
+        kernel, kernel group, slice thickness], and the `expected` noise in HU (None if unknown)
+
+    Raises:
+        DataError: E338 if the image shows no round phantom
+    """
+    from p2pftl.scanner.qa.water_phantom import predict_phantom_noise
+
+    found = analyse_phantom_image(hu, pixel_mm)
+    model = _read_phantom_protocol(image, found["diameter_mm"]) if found["whole"] else None
+    names = ("kvp", "kernel", "kernel_group", "slice_mm")
+    kvp, kernel, group, slice_mm = (image.get(f"config.{name}") for name in names)
+    if kernel == UNKNOWN_KERNEL:
+        kernel = f"unknown kernel {image.kernel_key[:4]}"
+    return {
+        **found,
+        "t": image.t,
+        "series": image.series,
+        "protocol": [kvp, kernel, group, slice_mm],
+        "expected": model and predict_phantom_noise(model),
+    }
+
+
+def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
+    """Find the phantom in an image [n, m], HU, say what it is, and measure it.
+
+    Returns:
+        JSON values: the `kind` (a module with inserts, `UNIFORM`, or `OTHER` with the `reason`),
+        its `values`, the `make` (CatPhan, ACR, "" if this image does not show it), whether it has
+        a `wall`, its `diameter_mm`, and whether that is of the `whole` phantom or of the field
+
+    Raises:
+        DataError: E338 if the image shows no round phantom
+    """
+    # imported here: they load scipy and torch, which reading headers does not need
+    from p2pftl.scanner.qa import phantom_modules, water_phantom
+    from p2pftl.scanner.qa.phantom_position import find_phantom
+
+    view = find_phantom(hu, pixel_mm)
+    interior = phantom_modules.inspect_interior(view)
+    found = {
+        "kind": OTHER,
+        "make": CATPHAN if interior.has_housing else "",
+        "wall": interior.has_wall,
+        "diameter_mm": 2 * view.position.radius_mm,
+        "whole": bool(view.free_rim.any()),
+    }
+    if inserts := phantom_modules.measure_acr_module(view):
+        return found | {"kind": ACR_MODULE_1, "make": ACR, "values": inserts}
+    if inserts := phantom_modules.measure_ctp404(view):
+        return found | {"kind": CTP404, "make": CATPHAN, "values": inserts}
+    if interior.has_inserts:
+        return found | {"reason": "inserts of a module that is not measured"}
+    clear = interior.clear_mm
+    if interior.has_housing:
+        clear = min(clear, phantom_modules.CATPHAN_MODULE_MM)
+    if clear < MIN_CLEAR_MM:
+        return found | {"reason": "too little of the phantom is in the field of view"}
+    reading = water_phantom.measure_phantom_view(view, clear)
+    # a wrong offset moves the air as well; and what stands in a vessel is taken for water
+    contrast = interior.core_hu - (0 if math.isnan(reading.air) else reading.air + 1000)
+    is_solid = not interior.has_wall and min(abs(interior.core_hu), abs(contrast)) > SOLID_HU
+    if is_solid or not reading.sd > 0:
+        return found | {"reason": "a uniform material that is not water"}
+    return found | {"kind": UNIFORM, "values": asdict(reading)}
+
+
+def combine_phantom_slices(slices: Sequence[MeasuredSlice]) -> tuple[list[PhantomScan], list[str]]:
+    """Combine the images of one study into one scan for each phantom or module and protocol.
+
+    Args:
+        slices: results of `measure_phantom_slice`
+
+    Returns:
+        The scans, and for each image that is in none of them the reason.
+    """
+    groups: dict[str, list[tuple[QaProtocol, MeasuredSlice]]] = {}
+    left_out = []
+    for image in sorted(slices, key=lambda image: image["diameter_mm"]):
+        phantom = _name_phantom(image, slices)
+        if phantom is None:
+            left_out.append(image.get("reason", "a module that is not measured"))
+            continue
+        kvp, kernel, group, slice_mm = image["protocol"]
+        protocol = QaProtocol(kvp, kernel, group, slice_mm, phantom)
+        if phantom == WATER:
+            size = round(image["diameter_mm"] / 10)
+            smaller = replace(protocol, diameter_cm=size - 1)
+            protocol = smaller if smaller.label in groups else replace(protocol, diameter_cm=size)
+        groups.setdefault(protocol.label, []).append((protocol, image))
+    scans = [
+        _combine_scan(group[0][0], [image for _, image in group])
+        for _, group in sorted(groups.items())
+    ]
+    return scans, left_out
+
+
+def _name_phantom(image: MeasuredSlice, study: Sequence[MeasuredSlice]) -> str | None:
+    """Return water or the name of a module, None for what is not measured.
+
+    A uniform image may show a module of the CatPhan or ACR phantom that others of the study show.
+    """
+    if image["kind"] != UNIFORM:
+        return None if image["kind"] == OTHER else str(image["kind"])
+    makes = [
+        other["make"]
+        for other in study
+        if other["make"]
+        and abs(other["diameter_mm"] - image["diameter_mm"]) < 10
+        and (other["series"] == image["series"] or not image["wall"])
+    ]
+    if not makes:
+        return WATER
+    make = ACR if ACR in makes else CATPHAN
+    return UNIFORM_MODULES[make] if abs(image["values"]["mean"]) < UNIFORM_MODULE_HU else None
+
+
+def _combine_scan(protocol: QaProtocol, images: Sequence[MeasuredSlice]) -> PhantomScan:
+    usual = statistics.mode(tuple(image["values"]) for image in images)
+    values = {
+        name: _compute_median([image["values"].get(name, math.nan) for image in images])
+        for name in usual
+    }
+    if protocol.phantom in UNIFORM_MODULES.values():
+        values = {"centre": values["mean"], "edge": values["unif"], "noise": values["sd"]}
+    t = min((image["t"] for image in images if image["t"] is not None), default=None)
+    expected = [image["expected"] for image in images if image["expected"]]
+    return PhantomScan(
+        protocol, t, len(images), values, statistics.median(expected) if expected else None
+    )
+
+
+def _compute_median(values: Sequence[float]) -> float:
+    known = [value for value in values if not math.isnan(value)]
+    return statistics.median(known) if known else math.nan
+
+
+def _read_phantom_protocol(
+    image: AcquisitionParameters, diameter_mm: float
+) -> PhantomProtocol | None:
+    """Return the protocol of a phantom, None if the header is incomplete or out of range."""
+    kvp, mas, slice_mm, kernel = (
+        image.get(f"config.{name}") for name in ("kvp", "mas", "slice_mm", "kernel_group")
+    )
+    if None in (kvp, mas, slice_mm) or kernel not in ("soft", "standard", "lung", "bone"):
+        return None
+    mas /= image.get("config.pitch") or 1.0
+    if not (70 <= kvp <= 140 and 0 < mas <= MAX_MAS and 0.5 <= slice_mm <= 10):
+        return None
+    return PhantomProtocol(
+        kvp=kvp, mas=mas, slice_mm=slice_mm, kernel=kernel, diameter_mm=diameter_mm
+    )

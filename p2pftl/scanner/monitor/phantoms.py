@@ -1,0 +1,132 @@
+"""Judge the phantoms among received images, one study at a time.
+
+Each image is measured on arrival. A study is judged when it is complete, by the median of each
+value over its images of one phantom and protocol. Images that cannot be judged are counted as
+"unjudged", and the log says why.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from p2pftl.scanner.monitor.alarms import LATE_FAILURE
+from p2pftl.scanner.monitor.ingest_store import PendingReading
+from p2pftl.scanner.monitor.phantom_reading import UNJUDGED_PHANTOM, combine_phantom_slices
+from p2pftl.scanner.qa import dosimeter, health
+from p2pftl.scanner.qa import update as qa_update
+from p2pftl.scanner.qa.lifecycle import REBASELINING_SERVICES
+from p2pftl.scanner.qa.limits import apply_rules, find_rules
+from p2pftl.scanner.qa.protocol_charts import find_chart_label, find_failure, record_phantom_scan
+from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
+from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+if TYPE_CHECKING:
+    from p2pftl.scanner.monitor.ingest import DicomIngest
+
+
+def judge_pending_phantoms(
+    ingest: DicomIngest, now: float, *, series_timeout: float = 0.0, policy: QaPolicy | None = None
+) -> None:
+    """Judge the phantoms of complete studies, and record when a phantom is overdue.
+
+    To be called between two commits of `ingest`.
+
+    Args:
+        ingest: ingest with the measured phantoms
+        now: present time, POSIX seconds
+        series_timeout: seconds without a new image after which a study is complete
+        policy: limits and chart parameters; a `SitePolicy` has them per scanner and protocol
+    """
+    policy = policy or QaPolicy()
+    studies: dict[tuple[str, str], list[PendingReading]] = {}
+    for reading in ingest.ledger.pending_readings():
+        studies.setdefault((reading.name, reading.study), []).append(reading)
+    complete = [
+        readings
+        for readings in studies.values()
+        # absolute, so that a clock that was set back does not keep a study open for ever
+        if abs(now - max(reading.arrived for reading in readings)) >= series_timeout
+    ]
+    for name, log in sorted(ingest.logs.items()):
+        updated = log.fork()
+        names = (name, log.state.get("attributes.model"), log.state.get("attributes.vendor"))
+        own = [readings for readings in complete if readings[0].name == name]
+        if unjudged := _judge_studies(updated, own, policy, names):
+            ingest.ledger.count_outcome(UNJUDGED_PHANTOM, unjudged)
+        for readings in own:
+            ingest.ledger.remove_readings(readings)
+        scanner_policy = apply_rules(policy, find_rules(policy, names))
+        qa_update.record_overdue_phantom(updated, now, SECONDS_PER_DAY, scanner_policy)
+        if len(updated) > len(log):
+            values = _summarize_device_health(updated, now, scanner_policy)
+            updated.record("observed", now, "log", {"values": values, "quality": "derived"})
+        for entry in updated.entries[len(log) :]:
+            ingest.add_fact(name, entry.fact.kind, entry.fact.t, entry.fact.source, entry.fact.data)
+
+
+def _judge_studies(
+    log: DeviceLog,
+    studies: Sequence[Sequence[PendingReading]],
+    policy: QaPolicy,
+    names: Sequence[str | None],
+) -> int:
+    """Judge the studies of one scanner in order of time; return the number of images left out."""
+    scans, late, left_out = [], [], Counter[tuple[float, str]]()
+    for readings in studies:
+        found, reasons = combine_phantom_slices([reading.body for reading in readings])
+        scans += found
+        left_out.update((_find_first_time(readings), reason) for reason in reasons)
+    # by values too, so that the order of files does not choose among scans of the same time
+    for scan in sorted(scans, key=lambda scan: (scan.t, scan.protocol.label, repr(scan.values))):
+        if record_phantom_scan(log, scan, policy, names) is None:
+            reason = "not newer than the last of its protocol"
+            label, t = find_chart_label(log, scan), scan.t or 0.0
+            is_older = t < log.state.protocols[label].get("qa.last.t")
+            if is_older and (failure := find_failure(log, scan, policy, names)):
+                late.append((t, {"protocol": label, "reason": failure}))
+            left_out[t, reason] += scan.image_count
+    for (t, reason), count in sorted(left_out.items()):
+        text = f"phantom images not judged: {count}, {reason}"
+        log.record("happened", t, "qa", {"kind": "unjudged_phantom", "text": text})
+    for t, params in late:  # last, or a phantom that came with it would end its alarm unheard
+        text = f"a phantom that came late fails: {params['reason']} ({params['protocol']})"
+        log.record("happened", t, "qa", {"kind": LATE_FAILURE, "text": text, "params": params})
+    return left_out.total()
+
+
+def _summarize_device_health(log: DeviceLog, now: float, policy: QaPolicy) -> dict[str, Any]:
+    """Return the health values, with the tube output estimated from the noise of the last days."""
+    state, main = log.state, log.state.get("qa.protocol")
+    noise: list[float] = []  # of the main protocol since the last service that needs a new baseline
+    judged = {}  # water protocol -> its last scan
+    for fact in (entry.fact for entry in log.entries):
+        if fact.kind == "maintained" and fact.data["kind"] in REBASELINING_SERVICES:
+            noise.clear()
+        elif fact.kind == "qa" and "limits" in fact.data:
+            judged[fact.data["protocol"]] = fact.data
+            if fact.data["protocol"] == main:
+                noise.append(fact.data["values"]["last.sd"])
+    per_day = health.compute_daily_tube_damage(state, now, SECONDS_PER_DAY)
+    values = health.summarize_health(state, now, SECONDS_PER_DAY, policy, per_day=per_day)
+    if main is None:
+        return values
+    # calibration, noise and uniformity are those of a protocol that fails, by its own limits
+    failing = (name for name in judged if state.protocols[name].get("qa.status") == "fail")
+    shown = next(failing, main)
+    limits = replace(QaLimits(**judged[shown]["limits"]), stale_days=policy.limits.stale_days)
+    view = replace(state, records={**state.records, **state.protocols[shown].records})
+    values |= health.compute_health(view, now, SECONDS_PER_DAY, QaPolicy(limits))
+    if state.get("qa.baseline.n", 0) < judged[main]["charts"]["days"]:
+        return values
+    expected = [state.get("qa.baseline.sd")] * len(noise)
+    if output := dosimeter.estimate_tube_output(noise, expected):
+        values |= {"tube.output_hat": output.value, "tube.output_sd": output.sd}
+    return values
+
+
+def _find_first_time(readings: Sequence[PendingReading]) -> float:
+    return min(float(reading.body["t"]) for reading in readings)

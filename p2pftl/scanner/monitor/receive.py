@@ -1,0 +1,375 @@
+"""DICOM receiver (storage SCP) for CT images and dose reports: C-STORE and C-ECHO.
+
+It writes each object as a file into a folder that is watched. It listens on the loopback address by
+default; on another address it needs a list of the senders (AE titles) to accept, the only access
+control of DICOM that it supports. Needs the extra `dicomnet` (pynetdicom).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import logging
+import socket
+import tempfile
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from pydicom.filereader import read_dataset
+
+from p2pftl.atomic_write import write_atomically
+from p2pftl.data.dicom.pixels import can_decode
+from p2pftl.data.dicom.slice_file import IMPLICIT_LITTLE_ENDIAN, silence_pydicom
+from p2pftl.data.files import translate_os_error
+from p2pftl.errors import DataError, UsageError
+from p2pftl.scanner.monitor.ingest import DOSE_REPORT_WAIT_S, SERIES_QUIET_S
+from p2pftl.scanner.monitor.watch import SyncTotals, UpdateHandler, watch_folder
+from p2pftl.scanner.qa.verdicts import QaPolicy
+from p2pftl.scanner.readers.dicom_header import (
+    CT_IMAGE_CLASSES,
+    DOSE_REPORT_CLASSES,
+    SECONDARY_CAPTURE,
+)
+from p2pftl.scanner.readers.headers import NO_SITE_RULE, SitePhantomRule
+
+DEFAULT_PORT, DEFAULT_AE_TITLE = 11112, "P2PFTL"
+MAX_OBJECT_BYTES = 64 * 2**20  # a CT slice has 0.5 to 2 MB, a dose report less
+MAX_ASSOCIATIONS = 8  # each may hold one object in memory
+MAX_SILENT_CONNECTIONS = 16  # that have not yet said who they are; the oldest has to go
+MAX_OVERHEAD_BYTES = 2**16  # bytes sent besides the object: the request, headers of fragments
+IDLE_TIMEOUT_S = 60.0
+REQUEST_TIMEOUT_S = 10.0  # from the connection to the end of the association request
+ABORT_TIMEOUT_S = 5.0
+
+# SOP classes
+VERIFICATION = "1.2.840.10008.1.1"
+IMAGE_CLASSES = (*CT_IMAGE_CLASSES, SECONDARY_CAPTURE)  # the last for dose pages
+UNCOMPRESSED_TRANSFER_SYNTAXES = ("1.2.840.10008.1.2.1", IMPLICIT_LITTLE_ENDIAN)
+_CLASS, _INSTANCE = 0x00080016, 0x00080018
+COMPRESSED_TRANSFER_SYNTAXES = (
+    "1.2.840.10008.1.2.4.70",
+    "1.2.840.10008.1.2.4.57",
+    "1.2.840.10008.1.2.4.90",
+    "1.2.840.10008.1.2.4.80",
+    "1.2.840.10008.1.2.5",
+)
+
+# status of a C-STORE, PS3.4 table B.2-1 and PS3.7 annex C
+SUCCESS = 0x0000
+NOT_SUPPORTED = 0x0122
+LOCAL_LIMIT_EXCEEDED = (0x02, 0x03, 0x02)  # rejection of an association, PS3.8 table 9-21
+OUT_OF_RESOURCES = 0xA700
+MISMATCH = 0xA900
+CANNOT_UNDERSTAND = 0xC000
+_REFUSALS = {
+    "0x0122": "neither CT images nor dose reports",
+    "0xA700": "too large, or the disk is full",
+    "0xA900": "not what their request said",
+    "0xC000": "unreadable",
+    "too large": f"above {MAX_OBJECT_BYTES >> 20} MB; send one object for each slice",
+}
+
+
+class DicomReceiver:
+    """Receives objects and writes them into a folder, until `close`.
+
+    Args:
+        folder: folder to write to, created if missing
+        port: port to listen on, 0 for a free one
+        host: address to listen on
+        title: AE title of the receiver
+        callers: AE titles of the accepted senders; empty accepts all on this machine
+        limit: largest accepted object, bytes
+
+    Attributes:
+        port: port it listens on
+        stored: number of objects written
+        refused: status -> number of objects refused
+
+    Raises:
+        UsageError: E603 if the port is in use, E614 if pynetdicom is missing, E615 if `host` is
+            reachable from the network and `callers` is empty
+        DataError: E3xx if the folder cannot be written
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        port: int = DEFAULT_PORT,
+        host: str = "127.0.0.1",
+        title: str = DEFAULT_AE_TITLE,
+        callers: Sequence[str] = (),
+        limit: int = MAX_OBJECT_BYTES,
+    ) -> None:
+        if not callers and not _is_loopback(host):
+            raise UsageError(
+                "E615",
+                "this address would accept images from everybody on the network",
+                where=f"{host}:{port}",
+                fix="name the senders: --from AE",
+            )
+        self.folder, self.limit = folder, limit
+        self.refused: Counter[str] = Counter()
+        self.stored = 0
+        self._lock = threading.Lock()
+        self._received_bytes: dict[int, int] = {}
+        self._sockets: dict[int, Any] = {}
+        self._silent: list[Any] = []
+        self._associations: list[Any] = []
+        _create_writable_folder(folder)
+        self._entity, bindings = _create_application_entity(self, title, callers)
+        with ExitStack() as stack:
+            stack.enter_context(silence_pydicom())
+            stack.enter_context(_mute_pynetdicom())
+            self._server: Any = _start_server(self._entity, host, port, bindings)
+            self._quiet = stack.pop_all()
+        self.port: int = self._server.server_address[1]
+
+    def __enter__(self) -> DicomReceiver:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop listening and abort transfers in progress, which leave no file."""
+        server, self._server = self._server, None
+        if server is None:
+            return
+        with self._quiet:
+            server.shutdown()
+            for connection in self._silent:
+                _hang_up(connection)
+            for link in self._entity.active_associations:
+                if link in self._associations:
+                    link.abort(block=False)
+                else:
+                    link.kill()
+            for link in self._associations:
+                link.join(ABORT_TIMEOUT_S)
+
+    # ------------------------------------ called by pynetdicom, in one thread for each sender
+
+    def on_store(self, event: Any) -> int:
+        """Write one object and return the status of the C-STORE."""
+        self._received_bytes[id(event.assoc)] = 0
+        status = self._store(event)
+        with self._lock:
+            if status == SUCCESS:
+                self.stored += 1
+            else:
+                self.refused[f"0x{status:04X}"] += 1
+        return status
+
+    def on_data(self, event: Any) -> None:
+        """Abort the association when an object exceeds the limit, before it fills the memory."""
+        before = self._received_bytes.get(id(event.assoc), 0)
+        self._received_bytes[id(event.assoc)] = before + len(event.data)
+        if before <= self.limit + MAX_OVERHEAD_BYTES < before + len(event.data):
+            with self._lock:
+                self.refused["too large"] += 1
+            event.assoc.abort()
+
+    def on_open(self, event: Any) -> None:
+        """Keep the socket, to close it in `on_close`, and end the oldest silent connections.
+
+        pynetdicom leaves it open if the peer closes first (AssociationSocket._shutdown_socket).
+        """
+        with self._lock:
+            self._sockets[id(event.assoc)] = event.assoc.dul.socket.socket
+            self._silent.append(event.assoc.dul.socket.socket)
+            too_many = self._silent[:-MAX_SILENT_CONNECTIONS]
+            del self._silent[:-MAX_SILENT_CONNECTIONS]
+        for connection in too_many:
+            _hang_up(connection)
+
+    def on_request(self, event: Any) -> None:
+        """Reject an association beyond MAX_ASSOCIATIONS.
+
+        The limit of pynetdicom would count connections that never ask for one as well.
+        """
+        with self._lock:
+            if event.assoc.dul.socket.socket in self._silent:
+                self._silent.remove(event.assoc.dul.socket.socket)
+            self._associations = [link for link in self._associations if link.is_alive()]
+            if len(self._associations) < MAX_ASSOCIATIONS:
+                self._associations.append(event.assoc)
+                return
+        event.assoc.acse.send_reject(*LOCAL_LIMIT_EXCEEDED)
+        event.assoc.kill()  # waits until that is sent
+
+    def on_close(self, event: Any) -> None:
+        self._received_bytes.pop(id(event.assoc), None)
+        if (connection := self._sockets.pop(id(event.assoc), None)) is not None:
+            connection.close()
+
+    def _store(self, event: Any) -> int:
+        request = event.request
+        if str(request.AffectedSOPClassUID) not in (*IMAGE_CLASSES, *DOSE_REPORT_CLASSES):
+            return NOT_SUPPORTED
+        if len(request.DataSet.getbuffer()) > self.limit:
+            return OUT_OF_RESOURCES
+        implicit = str(event.context.transfer_syntax) == IMPLICIT_LITTLE_ENDIAN
+        uids = _read_sop_uids(request.DataSet, implicit)
+        if uids is None:
+            return CANNOT_UNDERSTAND
+        if uids != (str(request.AffectedSOPClassUID), str(request.AffectedSOPInstanceUID)):
+            return MISMATCH
+        name = f"{hashlib.sha256(uids[1].encode()).hexdigest()[:32]}.dcm"
+        try:
+            data = event.encoded_dataset()
+            write_atomically(self.folder / name, data, mode=0o600, durable=True)
+        except OSError:
+            return OUT_OF_RESOURCES
+        return SUCCESS
+
+
+def receive_dicom(
+    folder: Path,
+    out: Path,
+    *,
+    port: int = DEFAULT_PORT,
+    host: str = "127.0.0.1",
+    title: str = DEFAULT_AE_TITLE,
+    callers: Sequence[str] = (),
+    every: float = 1.0,
+    series_timeout: float = SERIES_QUIET_S,
+    report_timeout: float = DOSE_REPORT_WAIT_S,
+    site: SitePhantomRule = NO_SITE_RULE,
+    policy: QaPolicy | None = None,
+    stop: threading.Event | None = None,
+    say: Callable[[str], None] = print,
+    on_update: UpdateHandler | None = None,
+) -> SyncTotals:
+    """Receive files into `folder` and ingest them into the twins of `out`, until Ctrl-C.
+
+    The arguments and errors are those of `DicomReceiver` and `watch_folder`.
+    """
+    with DicomReceiver(folder, port=port, host=host, title=title, callers=callers) as receiver:
+        say(f"{title} listens on {host}:{receiver.port}")
+        totals = watch_folder(
+            folder,
+            out,
+            every=every,
+            series_timeout=series_timeout,
+            report_timeout=report_timeout,
+            site=site,
+            policy=policy,
+            stop=stop,
+            say=say,
+            on_update=on_update,
+        )
+    for status, count in sorted(receiver.refused.items()):
+        say(f"not stored {count} ({status}): {_REFUSALS[status]}")
+    return totals
+
+
+def _create_application_entity(
+    receiver: DicomReceiver, title: str, callers: Sequence[str]
+) -> tuple[Any, list[Any]]:
+    """Create an application entity that accepts CT images, dose reports and C-ECHO only."""
+    try:
+        from pynetdicom import AE, evt
+    except ImportError:
+        raise UsageError(
+            "E614", "receiving DICOM needs pynetdicom", fix='pip install "p2pftl[dicomnet]"'
+        ) from None
+    entity = AE(ae_title=title)
+    entity.add_supported_context(VERIFICATION)
+    syntaxes = [*UNCOMPRESSED_TRANSFER_SYNTAXES, *filter(can_decode, COMPRESSED_TRANSFER_SYNTAXES)]
+    for sop_class in IMAGE_CLASSES:
+        entity.add_supported_context(sop_class, syntaxes)
+    for sop_class in DOSE_REPORT_CLASSES:
+        entity.add_supported_context(sop_class, list(UNCOMPRESSED_TRANSFER_SYNTAXES))
+    entity.require_called_aet = True
+    entity.require_calling_aet = list(callers)
+    entity.maximum_associations = 1000  # `on_request` has the real limit
+    entity.acse_timeout = REQUEST_TIMEOUT_S
+    entity.dimse_timeout = entity.network_timeout = IDLE_TIMEOUT_S
+    bindings = [
+        (evt.EVT_C_STORE, receiver.on_store),
+        (evt.EVT_C_ECHO, lambda event: SUCCESS),
+        (evt.EVT_DATA_RECV, receiver.on_data),
+        (evt.EVT_CONN_OPEN, receiver.on_open),
+        (evt.EVT_REQUESTED, receiver.on_request),
+        (evt.EVT_CONN_CLOSE, receiver.on_close),
+    ]
+    return entity, bindings
+
+
+def _read_sop_uids(data: BinaryIO, implicit: bool) -> tuple[str, str] | None:
+    """Read (SOPClassUID, SOPInstanceUID) from an encoded data set, None if it cannot be read."""
+    data.seek(0)
+    try:
+        values = read_dataset(
+            data,
+            implicit,
+            True,
+            stop_when=lambda tag, vr, length: tag > _INSTANCE,
+            specific_tags=[_CLASS, _INSTANCE],
+        )
+        raw = [getattr(values.get_item(tag), "value", b"") for tag in (_CLASS, _INSTANCE)]
+        uids = raw[0].decode("ascii").strip(" \0"), raw[1].decode("ascii").strip(" \0")
+    except Exception:
+        return None
+    return uids if all(uids) else None
+
+
+def _start_server(entity: Any, host: str, port: int, bindings: list[Any]) -> Any:
+    problem: UsageError
+    try:
+        return entity.start_server((host, port), block=False, evt_handlers=bindings)
+    except OSError as failure:
+        problem = UsageError(
+            "E603",
+            f"cannot listen on this address and port (errno {failure.errno})",
+            where=f"{host}:{port}",
+            fix="choose another --port",
+        )
+    except OverflowError:
+        problem = UsageError(
+            "E603",
+            "this is not a port number",
+            where=f"{host}:{port}",
+            fix="allowed: 0..65535",
+        )
+    raise problem
+
+
+@contextmanager
+def _mute_pynetdicom() -> Iterator[None]:
+    """Keep pynetdicom's log lines from other loggers, since they quote received data."""
+    logger = logging.getLogger("pynetdicom")
+    propagate, logger.propagate = logger.propagate, False
+    try:
+        yield
+    finally:
+        logger.propagate = propagate
+
+
+def _hang_up(connection: socket.socket) -> None:
+    """End a connection; the thread that reads from it closes it."""
+    with suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)
+
+
+def _is_loopback(host: str) -> bool:
+    with suppress(ValueError):
+        return ipaddress.ip_address(host).is_loopback
+    return host == "localhost"
+
+
+def _create_writable_folder(folder: Path) -> None:
+    problem: DataError
+    try:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        with tempfile.TemporaryFile(dir=folder):
+            return
+    except OSError as failure:
+        problem = translate_os_error(failure, folder.name)
+    raise problem

@@ -1,0 +1,135 @@
+"""Record a service that was done to a watched scanner, so that its twin waits for new phantoms."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from p2pftl.atomic_write import write_atomically
+from p2pftl.errors import CheckpointError, UsageError, suggest_name
+from p2pftl.scanner.monitor.ingest import DicomIngest
+from p2pftl.scanner.monitor.ingest_store import LEDGER_FILE
+from p2pftl.scanner.qa import lifecycle
+from p2pftl.scanner.qa.lifecycle import REBASELINING_SERVICES, LifecycleTransition
+from p2pftl.scanner.state.device_state import DeviceState
+from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.scanner.state.text_view import load_twin_log
+
+QUEUED_SERVICE_SUFFIX = ".service.json"
+
+
+def record_service(
+    out: Path,
+    name: str,
+    kind: str,
+    t: float,
+    *,
+    by: str,
+    part: str = "",
+    note: str = "",
+    downtime_h: float = 0.0,
+) -> DeviceState | None:
+    """Record a service and return the new device state; None if a running watch will record it.
+
+    A scanner that was in quarantine or offline must pass phantoms before it is trusted again. A
+    trusted one gets a new baseline after a service that changes its images.
+
+    Args:
+        out: folder of the twins
+        name: name of the twin
+        kind: one of `lifecycle.SERVICE_KINDS`
+        t: time of the service, POSIX seconds
+        by: who did it, as a role
+        part: part that was replaced or changed
+        note: free text
+        downtime_h: hours for which the scanner was out of use
+
+    Raises:
+        CheckpointError: E501 if the folder has no watched twins
+        UsageError: E510 if the folder cannot be written, E613 for an unknown name or kind
+    """
+    if not (out / LEDGER_FILE).is_file():
+        raise CheckpointError(
+            "E501",
+            "no watched scanners in this folder",
+            where=out.name,
+            fix="give the --out of p2pftl twin watch",
+        )
+    if not by.strip():
+        raise UsageError("E613", "the service has no author", fix="say who did it with --by")
+    service: dict[str, Any] = {"t": t, "kind": kind, "by": by}
+    service |= {"part": part, "note": note, "downtime_h": downtime_h}
+    try:
+        with DicomIngest(out) as ingest:
+            record_queued_services(ingest)
+            return _add_service(ingest, name, service)
+    except UsageError as problem:
+        if problem.code != "E512":
+            raise
+    # on a copy, so that what the watch would refuse is refused here
+    _update_serviced_log(load_twin_log(out, name), **service)
+    try:
+        request = out / f"{t:.6f}-{name}{QUEUED_SERVICE_SUFFIX}"
+        write_atomically(request, json.dumps([name, service]), durable=True)
+    except OSError:
+        raise UsageError(
+            "E510", "the folder cannot be written", where=out.name, fix="is it yours, and not full?"
+        ) from None
+    return None
+
+
+def record_queued_services(ingest: DicomIngest) -> None:
+    """Record the services that were reported while this or an earlier watch had the folder.
+
+    Raises:
+        CheckpointError: E502 if such a report is damaged or cannot be removed
+    """
+    for request in sorted(ingest.out.glob(f"*{QUEUED_SERVICE_SUFFIX}")):
+        try:
+            name, service = json.loads(request.read_bytes())
+            # a crash may have come between recording and removing it
+            if all(known["t"] != service["t"] for known in ingest.logs[name].state.maintenance):
+                _add_service(ingest, name, service)
+            request.unlink()
+        except (OSError, ValueError, TypeError, KeyError):
+            raise CheckpointError(
+                "E502",
+                "this report of a service cannot be read or removed",
+                where=request.name,
+                fix="delete it, and report the service again as the user who runs the watch",
+            ) from None
+
+
+def _add_service(ingest: DicomIngest, name: str, service: Mapping[str, Any]) -> DeviceState:
+    if name not in ingest.logs:
+        raise UsageError("E613", f"no twin {name} here", fix=suggest_name(name, ingest.logs))
+    log = ingest.logs[name].fork()
+    known = len(log)
+    _update_serviced_log(log, **service)
+    for entry in log.entries[known:]:
+        ingest.add_fact(name, entry.fact.kind, entry.fact.t, entry.fact.source, entry.fact.data)
+    ingest.commit()
+    return log.state
+
+
+def _update_serviced_log(
+    log: DeviceLog, t: float, kind: str, by: str, part: str, note: str, downtime_h: float
+) -> None:
+    out_of_use = log.state.lifecycle in ("quarantined", "offline", "maintenance")
+    if log.state.lifecycle in ("quarantined", "offline"):
+        lifecycle.record_transition(
+            log, t, LifecycleTransition("maintenance", "service was here"), source="manual"
+        )
+    lifecycle.record_maintenance(log, t, kind, part=part, by=by, note=note, downtime_h=downtime_h)
+    if out_of_use:
+        awaited = "; ".join(sorted(log.state.failed_protocols))
+        reason = "phantoms must pass first" + (f": {awaited}" if awaited else "")
+        lifecycle.record_transition(
+            log, t, LifecycleTransition("verifying", reason), source="manual"
+        )
+    elif kind in REBASELINING_SERVICES and log.state.lifecycle in ("active", "warn"):
+        lifecycle.record_transition(
+            log, t, LifecycleTransition("baseline", kind.replace("_", " ")), source="manual"
+        )

@@ -1,0 +1,215 @@
+"""Lifecycle of a device, from commissioning to retirement (SCANNER_TWIN.md, section 6).
+
+    commissioning -> baseline -> active -> warn -> active
+    active | warn | baseline -> quarantined -> maintenance -> verifying -> baseline or active
+    any -> offline -> verifying;  any -> retired
+
+The twin only records services; humans decide on them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from p2pftl.errors import UsageError
+from p2pftl.scanner.qa.verdicts import QaPolicy, QaStatus
+from p2pftl.scanner.state.device_state import DeviceState
+from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.scanner.state.schema import STATE_SCHEMA
+
+LIFECYCLE_TRANSITIONS: Mapping[str, frozenset[str]] = {
+    "commissioning": frozenset({"baseline", "quarantined", "offline", "retired", "maintenance"}),
+    "baseline": frozenset({"active", "quarantined", "offline", "retired", "maintenance"}),
+    "active": frozenset({"warn", "quarantined", "offline", "retired", "maintenance", "baseline"}),
+    "warn": frozenset({"active", "quarantined", "offline", "retired", "maintenance", "baseline"}),
+    "quarantined": frozenset({"maintenance", "offline", "retired"}),
+    "maintenance": frozenset({"verifying", "offline", "retired"}),
+    "verifying": frozenset(
+        {"baseline", "active", "quarantined", "maintenance", "offline", "retired"}
+    ),
+    "offline": frozenset({"verifying", "maintenance", "retired"}),
+    "retired": frozenset(),
+}
+TRUSTED_STATES = frozenset({"baseline", "active", "warn"})
+SERVICE_KINDS = (
+    "air_cal",
+    "water_cal",
+    "tube_replace",
+    "detector",
+    "software",
+    "inspection",
+    "baseline",
+)
+# services after which a new baseline is needed
+REBASELINING_SERVICES = frozenset({"tube_replace", "detector", "software", "baseline"})
+
+
+@dataclass(frozen=True)
+class LifecycleTransition:
+    """A change into lifecycle state `to`, with its reason."""
+
+    to: str
+    reason: str
+
+
+def decide_transition(
+    state: DeviceState, status: QaStatus, reasons: tuple[str, ...], policy: QaPolicy
+) -> LifecycleTransition | None:
+    """Return the transition that follows from the verdict on a phantom, None for no change.
+
+    Args:
+        state: device state that already includes this phantom
+        status: verdict on the phantom
+        reasons: reasons of the verdict
+        policy: number of repeats and length of the baseline
+    """
+    current, reason = state.lifecycle, "; ".join(reasons)
+    has_baseline = state.get("qa.baseline.n", 0) >= policy.charts.days
+    if status == "fail" and current in TRUSTED_STATES | {"commissioning", "verifying"}:
+        return LifecycleTransition("quarantined", reason)
+    if current == "commissioning" and status == "pass":
+        return LifecycleTransition("baseline", "the first phantom passed")
+    if current == "verifying" and status == "pass":
+        if count_passed_phantoms(state) < policy.repeats:
+            return None
+        target = "active" if has_baseline else "baseline"
+        return LifecycleTransition(target, f"{policy.repeats} phantoms passed")
+    if current == "baseline" and has_baseline:
+        return LifecycleTransition("active", f"a baseline of {policy.charts.days} phantoms")
+    if current == "active" and status in ("warn", "stale"):
+        return LifecycleTransition("warn", reason)
+    if current == "warn" and status == "pass":
+        return LifecycleTransition("active", "the phantom passes again")
+    return None
+
+
+def count_passed_phantoms(state: DeviceState) -> int:
+    """Return how many phantoms in a row passed since the last transition."""
+    return int(state.get("lifecycle.passes", 0))
+
+
+def record_transition(
+    log: DeviceLog,
+    t: float,
+    transition: LifecycleTransition,
+    *,
+    source: str = "log",
+    last_pass: float | None = None,
+) -> None:
+    """Record `transition` at time `t`, and the quarantine window that it opens or closes.
+
+    A quarantine window begins at the last phantom that passed, because the fault may have begun at
+    any time after it: at `last_pass` (s) of the protocol that failed, else at that of the device.
+
+    Raises:
+        UsageError: E613 for a transition that is not in `LIFECYCLE_TRANSITIONS`
+    """
+    before = log.state
+    if transition.to not in LIFECYCLE_TRANSITIONS.get(before.lifecycle, frozenset()):
+        raise UsageError(
+            "E613",
+            f"a device that is {before.lifecycle} cannot become {transition.to}",
+            fix=_format_allowed_states(before.lifecycle),
+        )
+    log.record("lifecycle", t, source, {"to": transition.to, "reason": transition.reason})
+    if transition.to == "quarantined":
+        since = before.get("qa.last_pass", before.get("lifecycle.since", 0.0))
+        since = since if last_pass is None else last_pass
+        opened = {"since": min(since, t), "until": None, "reason": transition.reason}
+        log.record("quarantine", t, source, opened)
+    elif transition.to in TRUSTED_STATES and before.lifecycle == "verifying":
+        for window in before.quarantine:
+            if window["until"] is None:
+                log.record("quarantine", t, source, {**window, "until": t})
+
+
+def record_maintenance(
+    log: DeviceLog,
+    t: float,
+    kind: str,
+    *,
+    part: str = "",
+    by: str = "",
+    note: str = "",
+    downtime_h: float = 0.0,
+    source: str = "manual",
+) -> None:
+    """Record a service.
+
+    Args:
+        log: log of the device
+        t: time of the service, s
+        kind: one of `SERVICE_KINDS`
+        part: part that was replaced or changed
+        by: who did it
+        note: free text
+        downtime_h: hours for which the scanner was out of use
+        source: source of the information
+
+    Raises:
+        UsageError: E613 for an unknown kind
+    """
+    if kind not in SERVICE_KINDS:
+        raise UsageError(
+            "E613", f"no such service: {kind}", fix="allowed: " + ", ".join(SERVICE_KINDS)
+        )
+    service = {"kind": kind, "part": part, "by": by, "note": note, "downtime_h": downtime_h}
+    log.record("maintained", t, source, service)
+
+
+def record_advice(log: DeviceLog, t: float, path: str, value: Any, reason: str) -> None:
+    """Record an advised value for the staff at the scanner.
+
+    Raises:
+        UsageError: E613 if `path` is not a configuration value or `value` is None
+    """
+    if path not in STATE_SCHEMA or not path.startswith("config.") or value is None:
+        raise UsageError("E613", f"{path} cannot be advised", fix="allowed: a value of config.*")
+    log.record("desired", t, "log", {"path": path, "v": value, "reason": reason})
+
+
+def acknowledge_advice(log: DeviceLog, t: float, path: str, by: str, *, accepted: bool) -> None:
+    """Record a human's answer to an advised value; the value itself does not change.
+
+    Raises:
+        UsageError: E613 if nothing was advised at `path` or `by` is empty
+    """
+    if path not in log.state.desired:
+        raise UsageError("E613", f"no value was advised for {path}", fix="record an advice first")
+    if not by:
+        raise UsageError("E613", "an answer to an advice needs a name", fix="say who answers")
+    log.record("acknowledged", t, "manual", {"path": path, "by": by, "accepted": accepted})
+
+
+def compute_device_quality(state: DeviceState, *, stale: bool = False) -> float:
+    """Return the weight of this device's updates among its peers.
+
+    1 if the device is trusted, 0 if its updates must not be merged. 0.5 after a warning, with an
+    old phantom, and after a quarantine until the first phantom passed.
+
+    Args:
+        state: device state
+        stale: whether the last phantom is too old
+    """
+    lifecycle, status = state.lifecycle, state.get("qa.status")
+    if lifecycle not in TRUSTED_STATES or status == "fail":
+        return 0.0
+    rejoined = bool(state.quarantine) and count_passed_phantoms(state) == 0
+    if lifecycle == "warn" or stale or rejoined or status in ("warn", "stale"):
+        return 0.5
+    return 1.0
+
+
+def is_quarantined(state: DeviceState, t: float) -> bool:
+    """Return whether an image acquired at time `t` lies in a quarantine window."""
+    return any(
+        window["since"] <= t and (window["until"] is None or t < window["until"])
+        for window in state.quarantine
+    )
+
+
+def _format_allowed_states(current: str) -> str:
+    allowed = ", ".join(sorted(LIFECYCLE_TRANSITIONS.get(current, frozenset())))
+    return f"allowed: {allowed or 'nothing, it is retired'}"

@@ -1,0 +1,207 @@
+"""Tell water, CatPhan and ACR phantom apart in one image, and measure the inserts of their modules.
+
+Geometry: CatPhan modules are discs of 150 mm in a housing of 200 mm; CTP404 has inserts of 12 mm at
+58.5 mm from the centre. ACR module 1 has rods of 25 mm at 63 mm. Inserts are named by the order of
+their values, which a wrong calibration does not change; so the phantom may be turned or mirrored.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+from scipy import ndimage
+
+from p2pftl.scanner.qa.phantom_position import Mask, PhantomView, Pixels, fit_circle
+
+CATPHAN_MODULE_MM = 75.0
+INSERT_HU, INSERT_MM2 = 40.0, 20.0  # smallest contrast and area of what counts as an insert
+WALL_HU = 30.0  # smallest contrast between a wall and the water
+
+
+@dataclass(frozen=True)
+class PhantomInterior:
+    """What is inside a phantom.
+
+    Attributes:
+        core_hu: median within half of its radius, HU
+        clear_mm: radius that is free of wall, air bubble and padding, mm
+        has_wall: whether it is a vessel, not one solid piece
+        has_inserts: whether it holds other materials
+        has_housing: whether it is a disc of 150 mm in another material, as a CatPhan module is
+    """
+
+    core_hu: float
+    clear_mm: float
+    has_wall: bool
+    has_inserts: bool
+    has_housing: bool
+
+
+def inspect_interior(view: PhantomView) -> PhantomInterior:
+    """Describe the inside of a phantom.
+
+    Rings, cupping and streaks must not count as inserts: a faulty scanner would escape its verdict.
+    """
+    radius, distance = view.position.radius_mm, view.distance
+    core = float(np.nanmedian(view.hu[distance < radius / 2]))
+    at, profile = _compute_radial_profile(view, max(1.0, view.pixel_mm))
+    smooth = ndimage.uniform_filter(np.nan_to_num(view.hu, nan=-1000), _count_pixels(view, 3))
+    inner = _find_inner_radius(view, at, profile)
+    # an air bubble lies at the top, against the wall
+    top = np.arange(len(smooth))[:, None] < view.position.row - 0.6 * radius / view.pixel_mm
+    air = top & (smooth < core - 300) & (distance < inner)
+    bubble = ndimage.binary_propagation(air & (distance > inner - 3 - view.pixel_mm), mask=air)
+    border = np.concatenate([distance[0], distance[-1], distance[:, 0], distance[:, -1]])
+    clear = min(distance[bubble | np.isnan(view.hu)].min(initial=inner), border.min())
+    inside = distance < clear - 3 - view.pixel_mm
+    residual = np.abs(smooth - np.interp(distance, at, profile)) * inside
+    noise = 1.48 * float(np.median(residual[inside])) if inside.any() else 0.0
+    foreign = ndimage.binary_opening(
+        residual > max(INSERT_HU, 5 * noise), np.ones((_count_pixels(view, 3),) * 2)
+    )
+    return PhantomInterior(
+        core_hu=core,
+        clear_mm=float(clear),
+        has_wall=inner < radius,
+        has_inserts=_has_compact_part(foreign, view.pixel_mm),
+        has_housing=_has_housing(at, profile, radius),
+    )
+
+
+def measure_ctp404(view: PhantomView) -> dict[str, float] | None:
+    """Return material -> HU of a CatPhan 503, 504, 600 or 604, None if this is not its CTP404."""
+    values = _measure_ring(view, ring_mm=58.5, insert_mm=6.1, roi_mm=4.0, step=15)
+    if values is None:
+        return None
+    values = np.sort(values)
+    contrast = values - np.median(values)
+    air = values[contrast < -700]
+    light = values[(contrast >= -700) & (contrast < -45)]
+    dense = values[contrast > 90]
+    if len(air) > 3 or len(light) not in (3, 4) or len(dense) not in (2, 4):
+        return None
+    dense_names = ("bone_20", "delrin", "bone_50", "teflon")
+    inserts = {
+        "air": air.mean(),
+        **dict(zip(("pmp", "ldpe", "polystyrene", "water"), light, strict=False)),
+        "acrylic": values[contrast <= 90].max(),
+        **dict(zip(dense_names if len(dense) == 4 else dense_names[1::2], dense, strict=True)),
+    }
+    return {name: float(value) for name, value in inserts.items()}
+
+
+def measure_acr_module(view: PhantomView) -> dict[str, float] | None:
+    """Return material -> HU, None if this is not module 1 of the ACR phantom."""
+    values = _measure_ring(view, ring_mm=63.0, insert_mm=12.5, roi_mm=8.0, step=45)  # 200 mm2
+    if values is None:
+        return None
+    rods, between = values[::2], values[1::2]
+    order = np.argsort(rods)
+    air, polyethylene, acrylic, bone = rods[order]
+    background = np.median(between)
+    if not (polyethylene + 40 < background < acrylic - 40 and bone > background + 400):
+        return None
+    # the water insert lies between polyethylene and acrylic
+    first, second = sorted(order[1:3])
+    water = between[first if second - first == 1 else second]
+    names = ("air", "polyethylene", "water", "acrylic", "bone")
+    return dict(zip(names, map(float, (air, polyethylene, water, acrylic, bone)), strict=True))
+
+
+def _measure_ring(
+    view: PhantomView, ring_mm: float, insert_mm: float, roi_mm: float, step: int
+) -> Pixels | None:
+    """Return the means, HU, of regions on a ring of inserts, beginning with its insert of air.
+
+    The ring is fitted to the inserts, because the outline of the phantom may be out of view.
+
+    Args:
+        view: the image
+        ring_mm: radius of the ring
+        insert_mm: radius of an insert
+        roi_mm: radius of a region
+        step: degrees between two regions
+
+    Returns:
+        None if the image has no such ring, or a part of it is not in the field of view.
+    """
+    centres = _find_inserts(view, ring_mm, insert_mm)
+    if len(centres) < 3:
+        return None
+    row, column, radius = fit_circle(centres)
+    if abs(radius * view.pixel_mm - ring_mm) > 2.5:
+        return None
+    first = math.atan2(centres[0, 0] - row, centres[0, 1] - column)
+    y, x = np.ogrid[: view.hu.shape[0], : view.hu.shape[1]]
+    reach = max(min(roi_mm, insert_mm - 2 * view.pixel_mm) / view.pixel_mm, 1)  # clear of the blur
+    values = []
+    for angle in first + np.radians(np.arange(0, 360, step)):
+        down, right = y - row - radius * math.sin(angle), x - column - radius * math.cos(angle)
+        region = view.hu[down**2 + right**2 < reach**2]
+        values.append(region.mean() if len(region) else math.nan)
+    return np.array(values) if np.isfinite(values).all() and values[0] < -800 else None
+
+
+def _find_inserts(view: PhantomView, ring_mm: float, insert_mm: float) -> Pixels:
+    """Return (row, column) of the distinct round inserts near a ring [n, 2], lowest HU first."""
+    band = np.abs(view.distance - ring_mm) < insert_mm + 20
+    background = np.nanmedian(view.hu[view.distance < ring_mm + insert_mm])
+    contrast = np.nan_to_num(view.hu - background)
+    smooth = ndimage.uniform_filter(contrast, _count_pixels(view, 3))
+    labels, _ = ndimage.label((np.abs(smooth) > 60) & band)
+    found = []
+    for number, box in enumerate(ndimage.find_objects(labels), 1):
+        part = labels[box] == number
+        radius = math.sqrt(part.sum() / math.pi) * view.pixel_mm
+        is_round = part.sum() > 0.6 * max(part.shape) ** 2
+        if is_round and 0.7 * insert_mm < radius < insert_mm + 2 + 2 * view.pixel_mm:
+            rows, columns = np.nonzero(part)
+            centre = rows.mean() + box[0].start, columns.mean() + box[1].start
+            found.append((smooth[box][part].mean(), *centre))
+    return np.array(sorted(found)).reshape(-1, 3)[:, 1:]
+
+
+def _compute_radial_profile(view: PhantomView, step: float) -> tuple[Pixels, Pixels]:
+    """Return distances from the centre in steps of `step` mm, and the median at each, HU."""
+    inside = (view.distance < view.position.radius_mm) & np.isfinite(view.hu)
+    bins = (view.distance[inside] / step).astype(np.int64)
+    used = np.unique(bins)
+    at = (used.astype(np.float64) + 0.5) * step
+    return at, np.asarray(ndimage.median(view.hu[inside], bins, used))
+
+
+def _find_inner_radius(view: PhantomView, at: Pixels, profile: Pixels) -> float:
+    """Return the radius at which the wall begins, mm; the outer radius if there is no wall."""
+    radius = view.position.radius_mm
+    outermost = radius - 2 * max(1.0, view.pixel_mm) - 1  # beyond it the air blurs in
+    differs = np.abs(profile - np.interp(0.72 * radius, at, profile)) > WALL_HU
+    layers, count = ndimage.label(differs & (at > 0.72 * radius) & (at <= outermost))
+    wall = at[layers == count]
+    return float(wall.min()) if count and wall.max() > outermost - 5 else radius
+
+
+def _has_housing(at: Pixels, profile: Pixels, radius: float) -> bool:
+    """Return whether the profile has a step at the edge of a CatPhan module, not just a slope."""
+    if not 90 < radius < 115 or at.max() < 88:
+        return False
+    bands = [profile[np.abs(at - CATPHAN_MODULE_MM - mm) <= 4] for mm in (-20, -7, 7)]
+    far, near, outer = (float(np.median(band)) for band in bands)
+    scatter = max(float(np.ptp(band)) for band in bands[1:])
+    return abs(outer - near) > max(4.0, 3 * abs(near - far), scatter)
+
+
+def _has_compact_part(mask: Mask, pixel_mm: float) -> bool:
+    """Return whether `mask` has a part of an insert's size that is not a streak or an arc."""
+    labels, _ = ndimage.label(mask)
+    for number, box in enumerate(ndimage.find_objects(labels), 1):
+        part = labels[box] == number
+        area = int(part.sum())
+        if area * pixel_mm**2 >= INSERT_MM2 and area > 0.3 * max(part.shape) ** 2:
+            return True
+    return False
+
+
+def _count_pixels(view: PhantomView, mm: float) -> int:
+    return max(1, math.floor(mm / view.pixel_mm + 0.5))

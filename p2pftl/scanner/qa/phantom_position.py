@@ -1,0 +1,169 @@
+"""Find a round phantom in a real image: off centre, on the couch, in a holder, or cut by the field.
+
+A circle is fitted to the part of the outline that agrees on one, so that what touches the phantom
+does not count.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+from scipy import ndimage
+
+from p2pftl.data.dicom.pixels import PADDING_HU
+from p2pftl.errors import DataError
+
+Pixels = npt.NDArray[np.float64]
+Mask = npt.NDArray[np.bool_]
+MIN_RADIUS_MM = 60.0
+EDGE_HU = -500.0
+RAYS = 360
+_ANGLES = np.arange(RAYS) * 2 * math.pi / RAYS
+_DIRECTIONS = np.stack([np.sin(_ANGLES), np.cos(_ANGLES)], axis=1)  # down, right
+
+
+@dataclass(frozen=True)
+class PhantomPosition:
+    """Position of the phantom in the image.
+
+    Attributes:
+        row: row of its centre, pixels
+        column: column of its centre, pixels
+        radius_mm: outer radius, mm
+    """
+
+    row: float
+    column: float
+    radius_mm: float
+
+
+@dataclass(frozen=True)
+class PhantomView:
+    """An image with the phantom found in it.
+
+    Attributes:
+        hu: image [n, m], HU; NaN for padding
+        pixel_mm: pixel size, mm
+        position: the phantom, or the field of view if the phantom fills it
+        distance: distance of each pixel from the centre [n, m], mm
+        free_rim: pixels [n, m] in the directions in which the rim borders on air
+    """
+
+    hu: Pixels
+    pixel_mm: float
+    position: PhantomPosition
+    distance: Pixels
+    free_rim: Mask
+
+
+def find_phantom(hu: npt.ArrayLike, pixel_mm: float) -> PhantomView:
+    """Find the phantom in an image [n, m], HU, with pixels of `pixel_mm`.
+
+    Raises:
+        DataError: E338 if the image shows no round object of at least 120 mm
+    """
+    image = np.array(hu, dtype=np.float64)
+    padding = find_padding(image)
+    image[padding] = -1000
+    smooth = ndimage.gaussian_filter(image, 1.0)
+    body = ndimage.binary_fill_holes(smooth > EDGE_HU)
+    circle = _fit_outline(body, padding, pixel_mm)
+    if circle is None or circle[2] * pixel_mm < MIN_RADIUS_MM:
+        raise make_phantom_error("no round object of at least 120 mm")
+    image[padding] = smooth[padding] = np.nan
+    circle, free = _refine_rim(smooth, circle, pixel_mm)
+    y, x = np.ogrid[: image.shape[0], : image.shape[1]]
+    down, right = y - circle[0], x - circle[1]
+    ray = np.rint(np.arctan2(down, right) * RAYS / (2 * math.pi)).astype(np.int64) % RAYS
+    position = PhantomPosition(float(circle[0]), float(circle[1]), float(circle[2] * pixel_mm))
+    return PhantomView(image, pixel_mm, position, np.hypot(down, right) * pixel_mm, free[ray])
+
+
+def find_padding(image: Pixels) -> Mask:
+    """Return the pixels without a measurement, whether or not the header names their value.
+
+    They are the areas of the lowest value that reach the border, and the corners outside the
+    reconstruction circle if these have one single value.
+    """
+    lowest = image <= PADDING_HU
+    # noise of air reaches the lowest value too, but not in whole patches
+    patches = ndimage.binary_opening(np.pad(lowest, 2, mode="edge"), np.ones((5, 5)))[2:-2, 2:-2]
+    labels, _ = ndimage.label(patches)
+    border = np.concatenate([labels[0], labels[-1], labels[:, 0], labels[:, -1]])
+    padding = np.isin(labels, border[border > 0])
+    y, x = np.ogrid[: image.shape[0], : image.shape[1]]
+    beyond = np.hypot(y - y.mean(), x - x.mean()) - max(image.shape) / 2
+    if np.ptp(image[beyond > 1]) == 0:
+        padding |= (beyond > -2) & (image == image[0, 0])
+    return np.asarray(ndimage.binary_dilation(padding, iterations=2))  # its edge is ragged
+
+
+def make_phantom_error(reason: str) -> DataError:
+    """Return error E338 with the reason why an image cannot be measured."""
+    return DataError(
+        "E338",
+        f"not an image of a water phantom: {reason}",
+        fix="give the series of a water phantom, a CatPhan or an ACR phantom",
+    )
+
+
+def _fit_outline(body: Mask, padding: Mask, pixel_mm: float) -> Pixels | None:
+    """Return (row, column, radius) in pixels of the round part of `body`, None if it has none."""
+    depth = ndimage.distance_transform_edt(np.pad(body, 1))[1:-1, 1:-1]
+    start = np.array(np.unravel_index(depth.argmax(), depth.shape), dtype=np.float64)
+    steps = np.arange(0, math.hypot(*body.shape), 0.5)
+    inside = _sample_rays(body.astype(np.float64), start, steps, 0.0) > 0.5
+    ends = steps[inside.argmin(axis=1)]
+    points = start + ends[:, None] * _DIRECTIONS
+    beyond = (points + 2 * _DIRECTIONS).T
+    seen = ndimage.map_coordinates(padding, beyond, order=0, cval=1) == 0
+    if seen.mean() < 0.15:  # the phantom fills the field of view
+        return np.array([*start, depth.max()])
+    points = points[seen]
+    tolerance = 0.5 + 0.5 / pixel_mm
+    triples = np.random.default_rng(0).integers(len(points), size=(100, 3))
+    circles = [fit_circle(points[triple]) for triple in triples]
+    agreeing = max((_find_misfit(points, circle) < tolerance for circle in circles), key=np.sum)
+    circle = fit_circle(points[agreeing])
+    # a holder adds to the outline; an outline inside the circle is that of another shape
+    dented = np.hypot(*(points - circle[:2]).T) < circle[2] - 3 * tolerance
+    is_round = agreeing.mean() >= 0.4 and dented.mean() < 0.2
+    return circle if is_round and circle[2] < 1.5 * depth.max() + 20 / pixel_mm else None
+
+
+def _refine_rim(smooth: Pixels, circle: Pixels, pixel_mm: float) -> tuple[Pixels, Mask]:
+    """Return the circle to a fraction of a pixel, and the rays on which the rim borders on air."""
+    reach = max(4 / pixel_mm, 3)
+    steps = circle[2] + np.arange(-reach, reach, 0.25)
+    rays = _sample_rays(smooth, circle[:2], steps, np.nan)
+    free = np.isfinite(rays).all(axis=1) & (rays[:, 0] > -300) & (rays[:, -1] < -950)
+    # the edge lies where a sharp step has the same area
+    share = (rays - rays[:, -1:]) / np.maximum(rays[:, :1] - rays[:, -1:], 1)
+    radii = steps[0] + 0.25 * (share.sum(axis=1) - 0.5)
+    points = circle[:2] + radii[:, None] * _DIRECTIONS
+    for tolerance in (1.0, 0.5):
+        free &= _find_misfit(points, circle) < tolerance * max(1, 1 / pixel_mm)
+        if free.mean() < 0.25:
+            return circle, np.zeros(RAYS, dtype=bool)
+        circle = fit_circle(points[free])
+    return circle, ndimage.minimum_filter1d(free, 7, mode="wrap")
+
+
+def _sample_rays(image: Pixels, start: Pixels, steps: Pixels, outside: float) -> Pixels:
+    """Return the values [RAYS, steps] at `steps` pixels from `start` (row, column)."""
+    places = start[:, None, None] + _DIRECTIONS.T[:, :, None] * steps
+    return np.asarray(ndimage.map_coordinates(image, places, order=1, cval=outside))
+
+
+def fit_circle(points: Pixels) -> Pixels:
+    """Fit (row, column, radius) to points [n, 2] by linear least squares (Kasa 1976)."""
+    terms = np.column_stack([2 * points, np.ones(len(points))])
+    row, column, rest = np.linalg.lstsq(terms, (points**2).sum(axis=1), rcond=None)[0]
+    return np.array([row, column, math.sqrt(max(rest + row**2 + column**2, 0))])
+
+
+def _find_misfit(points: Pixels, circle: Pixels) -> Pixels:
+    return np.asarray(np.abs(np.hypot(*(points - circle[:2]).T) - circle[2]))

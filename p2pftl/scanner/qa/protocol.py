@@ -1,0 +1,110 @@
+"""Protocol of the daily phantom, and the values measured in one of its images."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from annotated_types import Interval
+
+from p2pftl.data.kernel_table import BuiltInKernel, Kernel, KernelCurve, Mtf, find_kernel
+from p2pftl.data.scanner import Scanner
+from p2pftl.errors import ScenarioError
+from p2pftl.synthetic.hardware_condition import RING_AT_50_MM
+
+MAX_MAS = 10_000.0
+
+
+@dataclass(frozen=True)
+class PhantomProtocol:
+    """Protocol with which the water phantom is scanned every day.
+
+    Attributes:
+        kvp: tube voltage, kV
+        mas: tube load per rotation divided by the pitch, mA s
+        slice_mm: slice thickness, mm
+        kernel: reconstruction kernel
+        size: pixels per side of the image
+        fov_mm: side length of the image, mm
+        diameter_mm: diameter of the water phantom, mm
+        roi_mm2: area of each measured region, mm2
+        edge_mm: distance of the four outer regions from the centre, mm
+        mtf: curve of an added kernel, whose group is `kernel`; not a key of the file
+    """
+
+    kvp: Annotated[float, Interval(ge=70, le=140)] = 120.0
+    mas: Annotated[float, Interval(gt=0, le=MAX_MAS)] = 200.0
+    slice_mm: Annotated[float, Interval(ge=0.5, le=10)] = 5.0
+    kernel: BuiltInKernel = "standard"
+    size: Annotated[int, Interval(ge=64, le=1024)] = 512
+    fov_mm: Annotated[float, Interval(ge=220, le=700)] = 250.0
+    diameter_mm: Annotated[float, Interval(ge=120, le=600)] = 200.0
+    roi_mm2: Annotated[float, Interval(gt=0, le=10_000)] = 400.0
+    edge_mm: Annotated[float, Interval(gt=0, le=300)] = 70.0
+    mtf: Mtf = field(default=(), metadata={"key": False})
+
+    def __post_init__(self) -> None:
+        """Check the values.
+
+        Raises:
+            ScenarioError: E118 for a protocol that the model does not cover
+        """
+        valid = (
+            70 <= self.kvp <= 140
+            and 0 < self.mas <= MAX_MAS
+            and 0.5 <= self.slice_mm <= 10
+            and self.kernel in RING_AT_50_MM
+        )
+        if not valid:
+            fix = f"allowed: 70..140 kV, up to {MAX_MAS:g} mA s, 0.5..10 mm slices, a known kernel"
+            raise ScenarioError("E118", "the model does not cover this phantom protocol", fix=fix)
+
+    @classmethod
+    def from_scanner(cls, scanner: Scanner) -> PhantomProtocol:
+        """Return a phantom protocol with the clinical settings of `scanner`."""
+        kernel = find_kernel(scanner.kernel, scanner.kernels)
+        return cls(
+            kvp=scanner.kvp,
+            mas=scanner.mas * scanner.dose / scanner.pitch,
+            slice_mm=scanner.slice_mm,
+            kernel=kernel.group,
+            mtf=kernel.mtf,
+        )
+
+    @property
+    def pixel_mm(self) -> float:
+        return self.fov_mm / self.size
+
+    @property
+    def curve(self) -> KernelCurve:
+        return self.mtf or self.kernel
+
+    @property
+    def scanner(self) -> Scanner:
+        kernels: dict[str, Kernel] = {self.kernel: Kernel(self.kernel, self.mtf)}
+        return Scanner(
+            kernel=self.kernel, kvp=self.kvp, mas=self.mas, slice_mm=self.slice_mm, kernels=kernels
+        )
+
+
+@dataclass(frozen=True)
+class PhantomReading:
+    """Values measured in one phantom image.
+
+    Attributes:
+        mean: mean at the centre, HU
+        sd: standard deviation (noise) at the centre, HU
+        unif: largest difference between an outer region and the centre, HU
+        air: mean of the air around the phantom, HU
+        ring: ring index: ripple of the radial profile, scaled to 50 mm from the centre, HU
+        mtf50: frequency at 50 % modulation transfer, 1/mm
+        nps_f: mean frequency of the noise power spectrum, 1/mm
+    """
+
+    mean: float
+    sd: float
+    unif: float
+    air: float
+    ring: float
+    mtf50: float
+    nps_f: float

@@ -1,0 +1,244 @@
+"""Judge the phantoms of a real scanner, with a chart, a baseline and limits for each protocol.
+
+Each judged scan is one `qa` fact with these fields:
+
+    protocol  name of its chart, "80 kV, STANDARD, 5 mm, water 22 cm"
+    settings  the same as the fields of `QaProtocol`
+    values    status, reason ("water +15.0 HU at 80 kV, allowed 5"), last.t; for water also
+              last.mean, last.sd, baseline.sd, cusum.up and the rest of `qa.build_qa_values`
+    limits, charts   water only: the `QaLimits` and the `ChartPolicy` that it was judged by
+    main             water only: whether the scanner's own qa.last.* follow this protocol
+    inserts, ranges  modules only: material -> HU, and material -> [lowest, highest] HU
+
+`state.protocols[name]` holds the present values of a chart. The scanner's qa.status and qa.reason
+are those of its worst protocol, so that a pass of one never hides the failure of another.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass, fields, replace
+from typing import Any
+
+from p2pftl.scanner.qa import lifecycle
+from p2pftl.scanner.qa import verdicts as qa
+from p2pftl.scanner.qa.dosimeter import compute_noise_residual
+from p2pftl.scanner.qa.limits import LimitRule, QaProtocol, apply_rules, find_rules
+from p2pftl.scanner.qa.phantom_ranges import find_published_ranges
+from p2pftl.scanner.qa.protocol import PhantomReading
+from p2pftl.scanner.qa.verdicts import QaPolicy, QaStatus, QaVerdict
+from p2pftl.scanner.state.device_state import DeviceState, replay_facts
+from p2pftl.scanner.state.log import DeviceLog, extract_facts
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+MAIN_PROTOCOL_DAYS = 14  # another protocol becomes the main one after this long without it
+RING_PER_NOISE = 0.15  # noise alone gives a ring index of up to this share of itself
+
+
+@dataclass(frozen=True)
+class PhantomScan:
+    """The images of one phantom or module with one protocol in one study.
+
+    Attributes:
+        protocol: protocol and kind of phantom
+        t: time of the first image, POSIX seconds, None if the headers have none
+        image_count: number of images
+        values: median of each value: the fields of `PhantomReading`, or material -> HU
+        expected: noise of water that the model predicts, HU, None if unknown
+    """
+
+    protocol: QaProtocol
+    t: float | None
+    image_count: int
+    values: dict[str, float]
+    expected: float | None = None
+
+
+def record_phantom_scan(
+    log: DeviceLog, scan: PhantomScan, policy: QaPolicy, names: Collection[str | None]
+) -> dict[str, Any] | None:
+    """Judge a scan, and record it with the lifecycle transition that follows.
+
+    Args:
+        log: log of the scanner
+        scan: the scan
+        policy: policy of the site
+        names: twin name, model and vendor of the scanner, which select its limits
+
+    Returns:
+        The data of the `qa` fact; None if the scan has no time or its chart has a newer one. Of two
+        scans of the same time the second counts only if it alone fails.
+    """
+    protocol = _match_known_diameter(scan.protocol, log.state.protocols)
+    chart = log.state.protocols.get(protocol.label, DeviceState())
+    t, last = scan.t, chart.get("qa.last.t", -math.inf)
+    if t is None or t < last:
+        return None
+    if t == last and (
+        chart.get("qa.status") == "fail" or not find_failure(log, scan, policy, names)
+    ):
+        return None
+    rules = find_rules(policy, names, protocol)
+    observed: dict[str, Any] = {}
+    if protocol.diameter_cm is None:
+        data = _judge_module(scan, rules)
+    else:
+        data = _judge_water(log, replace(scan, protocol=protocol), t, policy, rules)
+        observed["sync.last_qa"] = max(t, log.state.get("sync.last_qa", t))
+        if data["main"]:
+            observed["qa.protocol"] = protocol.label
+            if scan.expected is not None:
+                residual = compute_noise_residual(scan.values["sd"], scan.expected)
+                observed["sync.noise_residual_pct"] = residual
+    data |= {"protocol": protocol.label, "settings": asdict(protocol)}
+    last_pass = chart.get("qa.last_pass", log.state.get("qa.last_pass"))
+    log.record("qa", t, "qa", data)
+    # the length of the scanner's baseline is that of its main protocol
+    scanner_policy = apply_rules(policy, rules if data.get("main") else find_rules(policy, names))
+    observed |= _summarize_protocols(log.state, scanner_policy.limits.stale_days)
+    log.record("observed", t, "qa", {"values": observed, "quality": "derived"})
+    _record_next_state(log, t, data, scanner_policy, last_pass)
+    return data
+
+
+def find_failure(
+    log: DeviceLog, scan: PhantomScan, policy: QaPolicy, names: Collection[str | None]
+) -> str:
+    """Return why a scan fails by its limits alone, "" if it does not; nothing is recorded.
+
+    The arguments are those of `record_phantom_scan`.
+    """
+    protocol = _match_known_diameter(scan.protocol, log.state.protocols)
+    rules = find_rules(policy, names, protocol)
+    if protocol.diameter_cm is None:
+        values = _judge_module(scan, rules)["values"]
+        return str(values["reason"]) if values["status"] == "fail" else ""
+    charts = qa.restore_qa_charts(log.state.protocols.get(protocol.label, DeviceState()))
+    verdict = qa.judge_phantom(PhantomReading(**scan.values), *charts, apply_rules(policy, rules))
+    return "; ".join(verdict.reasons) if verdict.status == "fail" else ""
+
+
+def find_chart_label(log: DeviceLog, scan: PhantomScan) -> str:
+    """Return the name of the chart that a scan belongs to."""
+    return _match_known_diameter(scan.protocol, log.state.protocols).label
+
+
+def _match_known_diameter(protocol: QaProtocol, known: Collection[str]) -> QaProtocol:
+    """Return the protocol with the diameter of its chart, since 21.5 cm rounds either way."""
+    if protocol.diameter_cm is None:
+        return protocol
+    near = (replace(protocol, diameter_cm=protocol.diameter_cm + step) for step in (0, -1, 1))
+    return next((other for other in near if other.label in known), protocol)
+
+
+def _judge_water(
+    log: DeviceLog, scan: PhantomScan, t: float, policy: QaPolicy, rules: Sequence[LimitRule]
+) -> dict[str, Any]:
+    """Judge water; after an alarm, the next scan of the same day and protocol is its repeat."""
+    label, reading = scan.protocol.label, PhantomReading(**scan.values)
+    chart = log.state.protocols.get(label, DeviceState())
+    ring_hu = max(policy.limits.ring_hu, RING_PER_NOISE * chart.get("qa.baseline.sd", reading.sd))
+    policy = apply_rules(policy, [LimitRule(limits={"ring_hu": ring_hu}), *rules])
+    same_day = t // SECONDS_PER_DAY == chart.get("qa.last.t", 0.0) // SECONDS_PER_DAY
+    if same_day and chart.get("qa.status") == "warn" and chart.get("qa.alarms"):
+        verdict = _judge_repeat(log, label, reading, policy)
+    else:
+        verdict = qa.judge_phantom(reading, *qa.restore_qa_charts(chart), policy)
+    place = _name_protocol_briefly(label, log.state.protocols)
+    reasons = tuple(_insert_place(reason, place) for reason in verdict.reasons)
+    main = log.state.protocols.get(log.state.get("qa.protocol"), DeviceState())
+    return {
+        "values": qa.build_qa_values(reading, replace(verdict, reasons=reasons), t, scan.expected),
+        "limits": asdict(policy.limits),
+        "charts": asdict(policy.charts),
+        "main": main is chart
+        or verdict.baseline.n > main.get("qa.baseline.n", 0)
+        or t - main.get("qa.last.t", -math.inf) > MAIN_PROTOCOL_DAYS * SECONDS_PER_DAY,
+    }
+
+
+def _judge_repeat(
+    log: DeviceLog, label: str, repeat: PhantomReading, policy: QaPolicy
+) -> QaVerdict:
+    """Judge the last scan of a protocol again with its repeat, from the charts before it."""
+    scans = (entry for entry in reversed(log.entries) if entry.fact.kind == "qa")
+    entry = next(entry for entry in scans if entry.fact.data.get("protocol") == label)
+    values = {f.name: entry.fact.data["values"][f"last.{f.name}"] for f in fields(PhantomReading)}
+    first = PhantomReading(**{name: math.nan if v is None else v for name, v in values.items()})
+    before = replay_facts(extract_facts(log.entries[: entry.n])).protocols[label]
+    return qa.judge_phantom(first, *qa.restore_qa_charts(before), policy, repeat)
+
+
+def _judge_module(scan: PhantomScan, rules: Sequence[LimitRule]) -> dict[str, Any]:
+    """Judge the inserts of a module.
+
+    A published range only warns, because the HU of plastics differ between sound scanners. A range
+    that the site has set fails.
+    """
+    protocol = scan.protocol
+    own = {name: limits for rule in rules for name, limits in rule.inserts.items()}
+    known = {**find_published_ranges(protocol.phantom, protocol.kvp), **own}
+    ranges = {name: known[name] for name in scan.values if name in known}
+    outside = [name for name, (low, high) in ranges.items() if not low <= scan.values[name] <= high]
+    reasons = [
+        f"{name} {scan.values[name]:+.0f} HU in {protocol.phantom} at"
+        f" {protocol.label.split(', ')[0]}, allowed {ranges[name][0]:g}..{ranges[name][1]:g}"
+        for name in outside
+    ]
+    status = "fail" if own.keys() & outside else "warn" if outside else "pass"
+    values = {"status": status, "reason": "; ".join(reasons), "last.t": scan.t}
+    if status == "pass":
+        values["last_pass"] = scan.t
+    return {"values": values, "inserts": scan.values, "ranges": ranges}
+
+
+def _name_protocol_briefly(label: str, known: Collection[str]) -> str:
+    """Return "80 kV", with the rest of the label if another chart has the same voltage."""
+    voltage, rest = label.split(", ", 1)
+    shared = any(other != label and other.startswith(f"{voltage},") for other in known)
+    return f"{voltage} ({rest})" if shared else voltage
+
+
+def _insert_place(reason: str, place: str) -> str:
+    finding, comma, rest = reason.partition(", ")
+    return f"{finding} at {place}{comma}{rest}"
+
+
+def _summarize_protocols(state: DeviceState, stale_days: float) -> dict[str, Any]:
+    """Return the status of the scanner from those of its protocols.
+
+    A failure counts until its protocol passes. A warning lapses after `stale_days`, or one scan
+    with an unusual protocol would warn for ever.
+    """
+    charts = state.protocols.values()
+    newest = max(chart.get("qa.last.t") for chart in charts)
+    recent = [c for c in charts if newest - c.get("qa.last.t") <= stale_days * SECONDS_PER_DAY]
+    worst = [c for c in charts if c.get("qa.status") == "fail"] or [
+        c for c in recent if c.get("qa.status") == "warn"
+    ]
+    passes = {label: lifecycle.count_passed_phantoms(c) for label, c in state.protocols.items()}
+    awaited = [passes[label] for label in state.failed_protocols]
+    return {
+        "qa.status": worst[0].get("qa.status") if worst else "pass",
+        "qa.reason": "; ".join(chart.get("qa.reason") for chart in worst),
+        "lifecycle.passes": min(awaited, default=max(passes.values())),
+    }
+
+
+def _record_next_state(
+    log: DeviceLog, t: float, data: dict[str, Any], policy: QaPolicy, last_pass: float | None
+) -> None:
+    state = log.state
+    status: QaStatus = state.get("qa.status")
+    reason = state.get("qa.reason")
+    if data["values"]["status"] == "fail":
+        reason = data["values"]["reason"]
+    elif status == "fail":
+        return  # of another protocol, whose next scan decides
+    elif "inserts" in data and status == "pass" and data["protocol"] not in state.failed_protocols:
+        return  # a module does not stand in for the daily water phantom
+    elif state.lifecycle in ("commissioning", "verifying"):
+        status = data["values"]["status"]  # the warning of another protocol holds nothing up
+    if transition := lifecycle.decide_transition(state, status, (reason,), policy):
+        lifecycle.record_transition(log, t, transition, last_pass=last_pass)

@@ -1,0 +1,90 @@
+"""Record phantoms and patient slices in the log of a device, with their verdict and transitions.
+
+The phantoms of a real device have a chart for each protocol: see `protocol_charts`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from p2pftl.scanner.qa import lifecycle
+from p2pftl.scanner.qa import verdicts as qa
+from p2pftl.scanner.qa.dosimeter import compute_noise_residual
+from p2pftl.scanner.qa.protocol import PhantomReading
+from p2pftl.scanner.qa.verdicts import QaPolicy, QaVerdict
+from p2pftl.scanner.state.log import DeviceLog
+
+RepeatScan = Callable[[], PhantomReading]
+
+
+def record_phantom(
+    log: DeviceLog,
+    reading: PhantomReading,
+    t: float,
+    policy: QaPolicy,
+    *,
+    expected: float | None = None,
+    scan_repeat: RepeatScan | None = None,
+    source: str = "qa",
+) -> QaVerdict:
+    """Judge a phantom, and record it with the lifecycle transition that follows.
+
+    Args:
+        log: log of the device
+        reading: values measured in the phantom
+        t: time of the scan, s
+        policy: limits and chart parameters
+        expected: noise that the model predicts for this protocol, HU, None if unknown
+        scan_repeat: scans a second phantom on the same device day, called if a control chart is in
+            alarm. Without it an alarm gives a warning.
+        source: source of the fact
+    """
+    baseline, charts = qa.restore_qa_charts(log.state)
+    verdict = qa.judge_phantom(reading, baseline, charts, policy)
+    if verdict.alarms and scan_repeat is not None:
+        verdict = qa.judge_phantom(reading, baseline, charts, policy, scan_repeat())
+    _record_verdict(log, reading, verdict, t, policy, expected, source)
+    return verdict
+
+
+def _record_verdict(
+    log: DeviceLog,
+    reading: PhantomReading,
+    verdict: QaVerdict,
+    t: float,
+    policy: QaPolicy,
+    expected: float | None,
+    source: str,
+) -> None:
+    log.record("qa", t, source, {"values": qa.build_qa_values(reading, verdict, t, expected)})
+    values = {"sync.last_qa": t}
+    if expected is not None:
+        values["sync.noise_residual_pct"] = compute_noise_residual(reading.sd, expected)
+    log.record("observed", t, source, {"values": values, "quality": "derived"})
+    transition = lifecycle.decide_transition(log.state, verdict.status, verdict.reasons, policy)
+    if transition:
+        transition_source = "sim" if source == "sim" else "log"
+        lifecycle.record_transition(log, t, transition, source=transition_source)
+
+
+def record_overdue_phantom(
+    log: DeviceLog, t: float, day_s: float, policy: QaPolicy, *, source: str = "log"
+) -> bool:
+    """Record that the phantom of a trusted device is overdue; return whether it is.
+
+    Args:
+        log: log of the device
+        t: present time, s
+        day_s: length of a device day, s
+        policy: policy with the largest age of a phantom
+        source: source of the fact
+    """
+    state, reason = log.state, "no phantom for too long"
+    overdue = qa.is_phantom_overdue(state.get("sync.last_qa"), t, day_s, policy.limits)
+    if not overdue or state.lifecycle not in lifecycle.TRUSTED_STATES:
+        return False
+    if state.get("qa.status") != "stale":
+        log.record("qa", t, source, {"values": {"status": "stale", "reason": reason}})
+    if transition := lifecycle.decide_transition(log.state, "stale", (reason,), policy):
+        lifecycle.record_transition(log, t, transition, source=source)
+    return True

@@ -1,0 +1,215 @@
+"""Quality assurance: judge a phantom by the limits of one day and by control charts over many days.
+
+The status is one of:
+
+- fail: a limit is exceeded, or a repeated phantom confirmed the alarm of a control chart
+- warn: a control chart is in alarm, or the air value or the ring artefacts are unusual
+- stale: the last phantom is too old
+- pass: none of these
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import asdict, dataclass, field
+from typing import Annotated, Any, Literal
+
+from annotated_types import Gt
+
+from p2pftl.scanner.qa.charts import ChartPolicy, ControlCharts, PhantomBaseline
+from p2pftl.scanner.qa.protocol import PhantomReading
+from p2pftl.scanner.state.device_state import DeviceState
+
+QaStatus = Literal["pass", "warn", "fail", "stale"]
+
+
+@dataclass(frozen=True)
+class QaLimits:
+    """Limits for the values measured in one phantom image.
+
+    Attributes:
+        mean_hu: largest deviation of water from 0 HU, HU
+        sd_share: largest relative change of the noise against the baseline, 0.2 is 20 %
+        unif_hu: largest difference between centre and edge, HU
+        air_hu: largest deviation of air from -1000 HU, HU; more gives a warning
+        ring_hu: largest ring artefact, HU; more gives a warning
+        stale_days: largest age of the last phantom, device days
+    """
+
+    mean_hu: Annotated[float, Gt(0)] = 5.0
+    sd_share: Annotated[float, Gt(0)] = 0.2
+    unif_hu: Annotated[float, Gt(0)] = 5.0
+    air_hu: Annotated[float, Gt(0)] = 10.0
+    ring_hu: Annotated[float, Gt(0)] = 1.0
+    stale_days: Annotated[float, Gt(0)] = 2.0
+
+
+@dataclass(frozen=True)
+class QaPolicy:
+    """Rules by which phantoms are judged.
+
+    Attributes:
+        limits: limits for the values of one phantom
+        charts: control charts, which detect slow drifts
+        repeats: phantoms that must pass before a serviced device is trusted again
+    """
+
+    limits: QaLimits = field(default_factory=QaLimits)
+    charts: ChartPolicy = field(default_factory=ChartPolicy)
+    repeats: Annotated[int, Gt(0)] = 3
+
+
+@dataclass(frozen=True)
+class QaVerdict:
+    """Result of judging one phantom.
+
+    Attributes:
+        status: pass, warn, fail or stale
+        reasons: why it is not a pass
+        charts: control charts for the next day
+        baseline: baseline for the next day
+        alarms: control charts in alarm
+    """
+
+    status: QaStatus
+    reasons: tuple[str, ...]
+    charts: ControlCharts
+    baseline: PhantomBaseline
+    alarms: tuple[str, ...] = ()
+
+
+def judge_phantom(
+    reading: PhantomReading,
+    baseline: PhantomBaseline,
+    charts: ControlCharts,
+    policy: QaPolicy,
+    repeat: PhantomReading | None = None,
+) -> QaVerdict:
+    """Judge the phantom of one device day.
+
+    While the baseline has fewer than `policy.charts.days` phantoms, each phantom within the limits
+    is added to it, and the control charts are not used.
+
+    Args:
+        reading: values measured in the phantom
+        baseline: baseline before this day
+        charts: control charts before this day
+        policy: limits and chart parameters
+        repeat: second phantom of the same device day, which confirms or clears an alarm
+    """
+    violations = find_limit_violations(reading, baseline, policy.limits)
+    warnings = _find_warnings(reading, policy)
+    if baseline.n < policy.charts.days:
+        if violations:
+            return QaVerdict("fail", violations, charts, baseline)
+        status: QaStatus = "warn" if warnings else "pass"
+        return QaVerdict(status, warnings, charts, baseline.add_reading(reading))
+    updated = charts.update(reading, baseline, policy.charts)
+    alarms = updated.alarms(policy.charts)
+    if alarms and repeat is not None:
+        reported = {text.split()[0] for text in violations}
+        violations += tuple(
+            text
+            for text in find_limit_violations(repeat, baseline, policy.limits)
+            if text.split()[0] not in reported
+        )
+        repeat_alarms = charts.update(repeat, baseline, policy.charts).alarms(policy.charts)
+        confirmed = tuple(f"{name}, confirmed" for name in alarms if name in repeat_alarms)
+        if confirmed:
+            return QaVerdict("fail", (*violations, *confirmed), updated, baseline, alarms)
+        updated, alarms = updated.reset_alarms(alarms), ()
+    if violations:
+        return QaVerdict("fail", violations, updated, baseline, alarms)
+    reasons = (*alarms, *warnings)
+    return QaVerdict("warn" if reasons else "pass", reasons, updated, baseline, alarms)
+
+
+def find_limit_violations(
+    reading: PhantomReading, baseline: PhantomBaseline, limits: QaLimits
+) -> tuple[str, ...]:
+    """Return a text for each limit that `reading` exceeds; noise is checked if there is a baseline.
+
+    A value of NaN counts as exceeding its limit.
+    """
+    violations = []
+    if not abs(reading.mean) <= limits.mean_hu:
+        violations.append(f"water {reading.mean:+.1f} HU, allowed {limits.mean_hu:g}")
+    if baseline.n and not abs(reading.sd / baseline.sd - 1) <= limits.sd_share:
+        change = 100 * (reading.sd / baseline.sd - 1)
+        violations.append(f"noise {change:+.0f} %, allowed {100 * limits.sd_share:g} %")
+    if not reading.unif <= limits.unif_hu:
+        violations.append(f"edge {reading.unif:.1f} HU from the centre, allowed {limits.unif_hu:g}")
+    return tuple(violations)
+
+
+def compute_qa_freshness(last: float | None, now: float, day_s: float, limits: QaLimits) -> float:
+    """Return how recent the last phantom is: 1 for today, falling linearly to 0 when it is stale.
+
+    Args:
+        last: time of the last phantom, s; None if there is none
+        now: present time, s
+        day_s: length of a device day, s
+        limits: limits with `stale_days`
+    """
+    if last is None:
+        return 0.0
+    age = max(0.0, now - last) / day_s
+    return max(0.0, min(1.0, 1 - (age - 1) / max(limits.stale_days - 1, 1e-9)))
+
+
+def is_phantom_overdue(last: float | None, now: float, day_s: float, limits: QaLimits) -> bool:
+    """Return whether the last phantom is too old or there is none; times in seconds."""
+    return last is None or now - last > limits.stale_days * day_s
+
+
+def build_qa_values(
+    reading: PhantomReading, verdict: QaVerdict, t: float, sd_expected: float | None
+) -> dict[str, Any]:
+    """Build the values of a `qa` fact for one phantom, with None in place of NaN.
+
+    Args:
+        t: time of the phantom scan, s
+        sd_expected: noise that the model predicts, HU; None if unknown
+    """
+    values = {
+        **{f"last.{name}": value for name, value in asdict(reading).items()},
+        "last.t": t,
+        "last.sd_expected": sd_expected,
+        "status": verdict.status,
+        "reason": "; ".join(verdict.reasons),
+        "alarms": list(verdict.alarms),
+        "cusum.up": verdict.charts.cusum_up,
+        "cusum.dn": verdict.charts.cusum_down,
+        "ewma": verdict.charts.ewma,
+        "baseline.mean": verdict.baseline.mean if verdict.baseline.n else None,
+        "baseline.sd": verdict.baseline.sd if verdict.baseline.n else None,
+        "baseline.n": verdict.baseline.n,
+    }
+    if verdict.status == "pass":
+        values["last_pass"] = t
+    return {
+        name: None if isinstance(value, float) and math.isnan(value) else value
+        for name, value in values.items()
+    }
+
+
+def restore_qa_charts(state: DeviceState) -> tuple[PhantomBaseline, ControlCharts]:
+    """Return the baseline and the control charts that `state` holds."""
+    baseline = PhantomBaseline(
+        state.get("qa.baseline.mean", 0.0),
+        state.get("qa.baseline.sd", 0.0),
+        state.get("qa.baseline.n", 0),
+    )
+    charts = ControlCharts(
+        state.get("qa.cusum.up", 0.0), state.get("qa.cusum.dn", 0.0), state.get("qa.ewma", 0.0)
+    )
+    return baseline, charts
+
+
+def _find_warnings(reading: PhantomReading, policy: QaPolicy) -> tuple[str, ...]:
+    warnings = []
+    if abs(reading.air + 1000) > policy.limits.air_hu:  # NaN: no air in the field of view
+        warnings.append(f"air {reading.air:.0f} HU")
+    if reading.ring > policy.limits.ring_hu:
+        warnings.append(f"rings of {reading.ring:.1f} HU")
+    return tuple(warnings)

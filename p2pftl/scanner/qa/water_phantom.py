@@ -1,0 +1,322 @@
+"""The daily water phantom: simulate its scan, and measure simulated or real images of it.
+
+The measurement locates the phantom in the image by itself (SCANNER_TWIN.md, section 5).
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from functools import lru_cache
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from scipy import ndimage, special
+
+from p2pftl.scanner.qa.phantom_position import (
+    PhantomPosition,
+    PhantomView,
+    Pixels,
+    make_phantom_error,
+)
+from p2pftl.scanner.qa.protocol import PhantomProtocol, PhantomReading
+from p2pftl.synthetic.acquisition import (
+    TYPICAL_GEOMETRY,
+    Geometry,
+    image_noise,
+    photons_in_air,
+    ray_variance,
+    simulate_acquisition,
+    water_mu,
+)
+from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
+
+WATER_HU = (-150.0, 150.0)
+EDGE_BIN = 0.1  # sampling step of the circular edge, pixels
+EDGE_MM = 4.0  # analysed width on either side of the edge; a wall of acrylic is thicker
+PATCH_MM = 31.0  # side length of the patches for the noise power spectrum
+RING_MM = (8.0, 80.0)  # distances from the centre at which rings are measured
+
+
+@lru_cache(maxsize=8)
+def render_water_phantom(size: int, pixel_mm: float, diameter_mm: float) -> torch.Tensor:
+    """Render a disc of water in air, [1, n, n] float32 HU, without noise.
+
+    The image is computed from the analytic Fourier transform of a disc (jinc), limited to the
+    frequencies of the pixel grid. Its edge is therefore exact at any pixel size, with ripples that
+    disappear when the image is blurred.
+
+    Args:
+        size: pixels per side
+        pixel_mm: pixel size, mm
+        diameter_mm: diameter of the phantom, mm
+    """
+    down, right = np.fft.fftfreq(size, pixel_mm)[:, None], np.fft.rfftfreq(size, pixel_mm)[None]
+    f, radius = np.hypot(down, right), diameter_mm / 2
+    with np.errstate(divide="ignore", invalid="ignore"):
+        wave = np.where(
+            f > 0, radius * special.j1(2 * math.pi * radius * f) / f, math.pi * radius**2
+        )
+    # a wave at the Nyquist frequency cannot be shifted by half a pixel
+    wave = np.where(np.maximum(abs(down), right) < 0.499 / pixel_mm, wave, 0.0)
+    middle = (size - 1) / 2 * pixel_mm
+    wave = wave * np.exp(-2j * math.pi * (down + right) * middle) / pixel_mm**2
+    disc = np.fft.irfft2(wave, s=(size, size))
+    return torch.from_numpy(1000 * disc - 1000).float()[None]
+
+
+def scan_water_phantom(
+    protocol: PhantomProtocol,
+    generator: np.random.Generator,
+    condition: HardwareCondition = NO_FAULTS,
+    *,
+    images: int = 1,
+    geometry: Geometry = TYPICAL_GEOMETRY,
+) -> npt.NDArray[np.int16]:
+    """Simulate scans of the phantom, [B, n, n] HU.
+
+    Args:
+        protocol: protocol of the phantom
+        generator: source of random numbers
+        condition: condition of the hardware
+        images: number of scans B
+        geometry: geometry of the scanner
+    """
+    true = render_water_phantom(protocol.size, protocol.pixel_mm, protocol.diameter_mm)
+    acquired = simulate_acquisition(
+        true.expand(images, -1, -1),
+        protocol.scanner,
+        protocol.pixel_mm,
+        generator,
+        geometry,
+        condition=condition,
+        dtype=np.float32,
+    )
+    hu: npt.NDArray[np.int16] = acquired.hu.numpy()
+    return hu
+
+
+def predict_phantom_noise(
+    protocol: PhantomProtocol, *, output: float = 1.0, geometry: Geometry = TYPICAL_GEOMETRY
+) -> float:
+    """Return the noise at the centre of the phantom that the model predicts, HU.
+
+    Args:
+        protocol: protocol of the phantom
+        output: output of the tube relative to a new one
+        geometry: geometry of the scanner
+    """
+    scanner = replace(protocol.scanner, dose=output)
+    photons = photons_in_air(scanner, geometry) * math.exp(
+        -water_mu(protocol.kvp) * protocol.diameter_mm
+    )
+    variance = ray_variance(torch.tensor(photons, dtype=torch.float64), protocol.kvp)
+    return float(image_noise(variance, protocol.kvp, protocol.curve, geometry))
+
+
+def measure_water_phantom(
+    hu: npt.ArrayLike, pixel_mm: float, *, roi_mm2: float = 400.0, edge_mm: float = 70.0
+) -> PhantomReading:
+    """Measure a simulated image, in which the phantom is alone; see `measure_phantom_view`.
+
+    Args:
+        hu: image [n, n], HU
+        pixel_mm: pixel size, mm
+        roi_mm2: area of each region, mm2
+        edge_mm: distance of the outer regions from the centre, mm; at most 70 % of the radius
+
+    Raises:
+        DataError: E338 if the image shows no round water phantom
+    """
+    image = np.asarray(hu, dtype=np.float64)
+    position = locate_water_phantom(image, pixel_mm)
+    air = _measure_phantom_air(image, position, pixel_mm)
+    mtf50 = _measure_edge_mtf50(image, position, pixel_mm)
+    return _measure_water(image, position, pixel_mm, air, mtf50, roi_mm2, edge_mm)
+
+
+def measure_phantom_view(view: PhantomView, clear_mm: float) -> PhantomReading:
+    """Measure a uniform phantom in a real image; air and MTF50 are NaN where they are not in view.
+
+    Args:
+        view: the image with the phantom found in it
+        clear_mm: radius that is free of wall, air bubble and padding, mm
+    """
+    position, pixel_mm = view.position, view.pixel_mm
+    # The couch is below. The median ignores a holder, and noise that is clipped at -1024 HU.
+    above = np.arange(len(view.hu))[:, None] < position.row
+    around = view.hu[above & (np.abs(view.distance - position.radius_mm - 35) < 25)]
+    around = around[around < -500]
+    air = float(np.median(around)) if len(around) >= 50 else math.nan
+    mtf50 = _measure_edge_mtf50(np.where(view.free_rim, view.hu, np.nan), position, pixel_mm)
+    return _measure_water(view.hu, replace(position, radius_mm=clear_mm), pixel_mm, air, mtf50)
+
+
+def _measure_water(
+    image: Pixels,
+    position: PhantomPosition,
+    pixel_mm: float,
+    air: float,
+    mtf50: float,
+    roi_mm2: float = 400.0,
+    edge_mm: float = 70.0,
+) -> PhantomReading:
+    """Measure the water within `position`, and return it with the given `air` and `mtf50`."""
+    far, radius = min(edge_mm, 0.7 * position.radius_mm), math.sqrt(roi_mm2 / math.pi)
+    centre = _extract_region(image, position, pixel_mm, 0, 0, radius)
+    edges = [
+        _extract_region(image, position, pixel_mm, far * y, far * x, radius)
+        for y, x in ((-1, 0), (1, 0), (0, 1), (0, -1))
+    ]
+    mean = float(centre.mean())
+    return PhantomReading(
+        mean=mean,
+        sd=float(centre.std(ddof=1)),
+        unif=max(abs(float(edge.mean()) - mean) for edge in edges),
+        air=air,
+        ring=_measure_ring_index(image, position, pixel_mm),
+        mtf50=mtf50,
+        nps_f=_measure_noise_frequency(image, position, pixel_mm),
+    )
+
+
+def locate_water_phantom(image: Pixels, pixel_mm: float) -> PhantomPosition:
+    """Locate a phantom that is alone in an image [n, n], HU.
+
+    Raises:
+        DataError: E338 if the image shows no round water phantom
+    """
+    if image.ndim != 2 or not np.isfinite(image).all():
+        raise make_phantom_error("one finite image is needed")
+    labels, count = ndimage.label(ndimage.uniform_filter(image, 5) > -500)
+    if not count:
+        raise make_phantom_error("nothing denser than air")
+    sizes = np.bincount(labels.ravel())[1:]
+    rows, columns = np.nonzero(labels == sizes.argmax() + 1)
+    area, height, width = len(rows), np.ptp(rows) + 1, np.ptp(columns) + 1
+    position = PhantomPosition(
+        float(rows.mean()), float(columns.mean()), math.sqrt(area / math.pi) * pixel_mm
+    )
+    is_round = (
+        abs(height / width - 1) < 0.05 and abs(area / (math.pi / 4 * height * width) - 1) < 0.05
+    )
+    if not is_round or position.radius_mm < 60:
+        raise make_phantom_error("no round object of at least 120 mm")
+    core = _extract_region(image, position, pixel_mm, 0, 0, 0.5 * position.radius_mm)
+    if not WATER_HU[0] < core.mean() < WATER_HU[1]:
+        raise make_phantom_error(f"its inside is not within {WATER_HU[0]:g}..{WATER_HU[1]:g} HU")
+    return position
+
+
+def _extract_region(
+    image: Pixels,
+    position: PhantomPosition,
+    pixel_mm: float,
+    down: float,
+    right: float,
+    radius: float,
+) -> Pixels:
+    """Return the pixels within `radius` mm of a point `down` and `right` mm from the centre."""
+    row, column = position.row + down / pixel_mm, position.column + right / pixel_mm
+    reach = radius / pixel_mm
+    top, left = max(0, math.floor(row - reach)), max(0, math.floor(column - reach))
+    part = image[top : math.ceil(row + reach) + 1, left : math.ceil(column + reach) + 1]
+    y, x = np.ogrid[: part.shape[0], : part.shape[1]]
+    return part[(y + top - row) ** 2 + (x + left - column) ** 2 < reach**2]
+
+
+def _compute_distance_map(
+    shape: tuple[int, ...], position: PhantomPosition, pixel_mm: float
+) -> Pixels:
+    y, x = np.ogrid[: shape[0], : shape[1]]
+    return np.hypot(y - position.row, x - position.column) * pixel_mm
+
+
+def _measure_phantom_air(image: Pixels, position: PhantomPosition, pixel_mm: float) -> float:
+    """Return the mean of the air at least 15 mm outside the phantom, HU."""
+    outside = _compute_distance_map(image.shape, position, pixel_mm) > position.radius_mm + 15
+    return float(image[outside].mean()) if outside.any() else math.nan
+
+
+def _measure_ring_index(image: Pixels, position: PhantomPosition, pixel_mm: float) -> float:
+    """Return the ring index, HU.
+
+    It is the root mean square of the radial profile minus its 9-bin running mean, each bin scaled
+    by sqrt(r / 50 mm).
+    """
+    r = _compute_distance_map(image.shape, position, pixel_mm)
+    inside = r < min(RING_MM[1], 0.8 * position.radius_mm)
+    bins = (r[inside] / pixel_mm).astype(np.int64)
+    profile = np.bincount(bins, image[inside]) / np.maximum(np.bincount(bins), 1)
+    rough = profile - ndimage.uniform_filter1d(profile, 9, mode="nearest")
+    at = (np.arange(len(profile)) + 0.5) * pixel_mm
+    kept = at > RING_MM[0]
+    return float(np.sqrt(np.mean(rough[kept] ** 2 * at[kept] / 50)))
+
+
+def _measure_edge_mtf50(image: Pixels, position: PhantomPosition, pixel_mm: float) -> float:
+    """Return the frequency at 50 % modulation transfer, measured at the rim of the phantom, 1/mm.
+
+    The edge profile over all directions is differentiated and Fourier transformed.
+    """
+    r = _compute_distance_map(image.shape, position, pixel_mm)
+    step = EDGE_BIN * pixel_mm
+    near = (np.abs(r - position.radius_mm) < EDGE_MM) & np.isfinite(image)
+    if not near.any():
+        return math.nan
+    bins = ((r[near] - position.radius_mm + EDGE_MM) / step).astype(np.int64)
+    count = np.bincount(bins)
+    spread = np.bincount(bins, image[near]) / np.maximum(count, 1)
+    if (count == 0).any():
+        known = np.flatnonzero(count)
+        spread = np.interp(np.arange(len(spread)), known, spread[known])
+    line = np.diff(spread)
+    wave = np.abs(np.fft.rfft(line * np.hanning(len(line)), 4096))
+    f = np.fft.rfftfreq(4096, step)
+    # corrected for binning and differencing
+    modulation = wave / wave[0] / np.maximum(np.sinc(f * step), 0.1) ** 2
+    under = int(np.argmax(modulation < 0.5))
+    if not under:
+        return math.nan
+    return float(
+        np.interp(0.5, [modulation[under], modulation[under - 1]], [f[under], f[under - 1]])
+    )
+
+
+def _measure_noise_frequency(image: Pixels, position: PhantomPosition, pixel_mm: float) -> float:
+    """Return the mean frequency of the noise power spectrum, 1/mm.
+
+    The spectrum is averaged over overlapping square patches, each without its linear trend.
+    """
+    side = max(16, round(PATCH_MM / pixel_mm))
+    reach = 0.85 * position.radius_mm / pixel_mm
+    steps = np.arange(-2.5, 3) * side / 2
+    y, x = np.mgrid[:side, :side] - (side - 1) / 2
+    power = np.zeros((side, side))
+    for down in steps:
+        for right in steps:
+            if math.hypot(abs(down) + side / 2, abs(right) + side / 2) > reach:
+                continue
+            top, left = (
+                round(position.row + down - side / 2),
+                round(position.column + right - side / 2),
+            )
+            patch = image[top : top + side, left : left + side]
+            if patch.shape != power.shape:
+                continue
+            flat = (
+                patch
+                - patch.mean()
+                - y * (patch * y).sum() / (y * y).sum()
+                - x * (patch * x).sum() / (x * x).sum()
+            )
+            power += np.abs(np.fft.fft2(flat)) ** 2
+    line = np.fft.fftfreq(side)
+    ring = np.rint(np.hypot(line[:, None], line[None]) * side).astype(np.int64).ravel()
+    total, count = np.bincount(ring, power.ravel()), np.bincount(ring)
+    radial = (total / count)[: side // 2 + 1]
+    if not radial.any():
+        return math.nan
+    f = np.arange(len(radial)) / (side * pixel_mm)
+    return float((f * radial).sum() / radial.sum())

@@ -1,0 +1,350 @@
+"""Read the irradiation events of a CT dose report (X-Ray Radiation Dose SR, PS3.16 TID 10011).
+
+Vendors nest the items differently and leave some out, so a value is searched anywhere below the
+container that it belongs to. A value that no scanner can have is left out and named. Of free
+text only the names of protocols and regions are kept, as far as `device.protocol_names` allows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cached_property
+from typing import Any
+
+from pydicom.dataset import Dataset
+
+from p2pftl.data.dicom.kernels import parse_vendor
+from p2pftl.errors import DataError
+from p2pftl.scanner.readers.dicom_header import decode_text, read_bytes, read_items, read_text
+from p2pftl.scanner.readers.header_text import Salt
+from p2pftl.scanner.readers.headers import (
+    CTDI_PHANTOMS,
+    DeviceIdentity,
+    HeaderElements,
+    SitePhantomRule,
+    identify_device,
+    parse_decimal,
+    parse_dicom_datetime,
+)
+from p2pftl.scanner.readers.irradiation import IrradiationEvent, ScanMode, TubeLoad
+from p2pftl.scanner.readers.protocol_names import clean_body_region, clean_protocol_name
+
+MAX_TREE_DEPTH, MAX_TREE_ITEMS = 24, 50_000
+
+# concept names, by their codes
+_ROOT, _EVENT, _ACCUMULATED, _SOURCE = "113701", "113819", "113811", "113831"
+_EVENT_UID, _STARTED, _FIRST, _TYPE = "113769", "111526", "113809", "113820"
+_PROTOCOL, _REGION, _CTDI_PHANTOM = "125203", "123014", "113835"
+_OBSERVER = ("121014", "121015", "121016", "121013")  # manufacturer, model, serial number, name
+# tags
+_TEXT, _MEANING = 0x0040A160, 0x00080104
+_CONTENT, _NAME, _CODED = 0x0040A730, 0x0040A043, 0x0040A168
+_MEASURED, _UNITS, _NUMERIC = 0x0040A300, 0x004008EA, 0x0040A30A
+_CODE, _SCHEME, _UID, _STAMP = 0x00080100, 0x00080102, 0x0040A124, 0x0040A120
+
+_MODES: dict[str, ScanMode] = {
+    "P5-08001": "spiral",
+    "116152004": "spiral",
+    "C0860888": "spiral",
+    "113804": "sequenced",
+    "113805": "constant angle",
+    "113806": "stationary",
+    "113807": "free",
+}
+
+
+@dataclass(frozen=True)
+class DoseQuantity:
+    """A numeric item of a dose report.
+
+    Attributes:
+        code: code of the concept name
+        name: name for messages
+        units: unit without separators -> factor to the first of them, which is used here
+        low: smallest valid value
+        high: largest valid value
+    """
+
+    code: str
+    name: str
+    units: dict[str, float]
+    low: float
+    high: float
+
+
+_S = {"s": 1.0, "ms": 1e-3, "min": 60.0}
+_MM = {"mm": 1.0, "cm": 10.0, "m": 1000.0}
+_MGY = {"mGy": 1.0, "uGy": 1e-3, "cGy": 10.0, "Gy": 1000.0}
+_MGYCM = {"mGycm": 1.0, "Gycm": 1000.0, "cGycm": 10.0, "uGycm": 1e-3, "mGymm": 0.1}
+_ONE = {
+    "{ratio}": 1.0,
+    "1": 1.0,
+    "{1}": 1.0,
+    "ratio": 1.0,
+    "{events}": 1.0,
+    "events": 1.0,
+    "nounits": 1.0,
+    "%": 0.01,
+}
+
+EXPOSURE_TIME = DoseQuantity("113824", "Exposure Time", _S, 1e-3, 600)
+SCANNING_LENGTH = DoseQuantity("113825", "Scanning Length", _MM, 0.05, 5000)
+COLLIMATION = DoseQuantity("113827", "Nominal Total Collimation Width", _MM, 0.05, 400)
+PITCH = DoseQuantity("113828", "Pitch Factor", _ONE, 0.01, 10)
+KVP = DoseQuantity("113733", "KVP", {"kV": 1.0, "V": 1e-3, "kVp": 1.0}, 20, 200)
+TUBE_CURRENT = DoseQuantity(
+    "113734", "X-Ray Tube Current", {"mA": 1.0, "uA": 1e-3, "A": 1000.0}, 1, 3000
+)
+ROTATION_TIME = DoseQuantity("113834", "Exposure Time per Rotation", _S, 0.05, 60)
+CTDI = DoseQuantity("113830", "Mean CTDIvol", _MGY, 1e-4, 5000)
+DLP = DoseQuantity("113838", "DLP", _MGYCM, 1e-4, 100_000)
+TOTAL_DLP = DoseQuantity("113813", "CT Dose Length Product Total", _MGYCM, 1e-4, 500_000)
+SSDE = DoseQuantity("113930", "Size Specific Dose Estimation", _MGY, 1e-4, 5000)
+EVENT_COUNT = DoseQuantity("113812", "Total Number of Irradiation Events", _ONE, 1, 10_000)
+
+
+@dataclass(frozen=True)
+class DoseReport:
+    """Content of one dose report.
+
+    Attributes:
+        device: identity of the scanner
+        instance: keyed hash of the report's UID
+        study: keyed hash of the study UID
+        t: time of the first irradiation, POSIX seconds, None if missing
+        events: the irradiation events
+        expected_events: number of events in the totals of the report, None if missing
+        total_dlp: dose length product in the totals of the report, mGy cm, None if missing
+        written: time when the report was made, POSIX seconds, None if missing
+        protocol: name of the exam's protocol without patient data, "" if unknown
+        phantom: whether the exam is one of a test object
+        odd_values: items whose values were left out, in words
+        dose_page: whether it is a dose page, which gives way to a structured report
+    """
+
+    device: DeviceIdentity
+    instance: str
+    study: str
+    t: float | None
+    events: tuple[IrradiationEvent, ...]
+    expected_events: int | None
+    total_dlp: float | None
+    written: float | None
+    protocol: str
+    phantom: bool
+    odd_values: tuple[str, ...]
+    dose_page: bool = False
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any]) -> DoseReport:
+        """Restore a report from the JSON values of its fields."""
+        events = tuple(
+            IrradiationEvent(**event | {"loads": tuple(TubeLoad(**one) for one in event["loads"])})
+            for event in values["events"]
+        )
+        nested = {"device": DeviceIdentity(**values["device"]), "events": events}
+        return cls(**{**values, **nested, "odd_values": tuple(values["odd_values"])})
+
+    @property
+    def missing_events(self) -> int:
+        """Number of events that are in the totals but not in the report."""
+        return max(0, (self.expected_events or 0) - len(self.events))
+
+
+def parse_dose_report(data: Dataset, where: str, salt: Salt, site: SitePhantomRule) -> DoseReport:
+    """Parse a structured report.
+
+    Args:
+        data: its elements, from `dicom_header.read_dicom_header`
+        where: name of the file for error messages
+        salt: key of the keyed hashes
+        site: rules of the site for phantoms and protocol names
+
+    Raises:
+        DataError: E319 if it is not a CT dose report, E324 if it is too large
+    """
+    header = HeaderElements([data])
+    context = _ReportContext(data, where, header.utc_offset(), site, set())
+    root = ContentItem(data, context)
+    items = list(root.iterate_descendants()) if root.code == _ROOT else []
+    if not any(item.code in (_EVENT, _ACCUMULATED) for item in items):
+        raise DataError("E319", "is not a dose report of CT", where=where, fix="leave it out")
+    study = salt.hash_text("study", header.text("study") or header.text("instance"))
+    start = root.find_datetime(_FIRST)
+    event_items = [item for item in items if item.code == _EVENT]
+    t = header.acquisition_time() if start is None else start
+    events = tuple(
+        _parse_irradiation_event(item, salt.hash_text("event", name), study, t)
+        for item, name in zip(
+            event_items, _name_events(event_items, f"{study} {start}"), strict=True
+        )
+    )
+    expected, total = root.find_number(EVENT_COUNT), root.find_number(TOTAL_DLP)
+    names = [item.find_text(_PROTOCOL, _TEXT) for item in event_items]
+    return DoseReport(
+        device=_identify_scanner(header, root, salt),
+        instance=salt.hash_text("instance", header.text("instance") or repr(events)),
+        study=study,
+        t=t,
+        events=events,
+        expected_events=round(expected) if expected else None,
+        total_dlp=total,
+        written=header.content_time(),
+        protocol=header.protocol_name(site),
+        phantom=header.is_phantom(site) or any(site.matches("", name) for name in names if name),
+        odd_values=tuple(sorted(context.odd_values)),
+    )
+
+
+def _name_events(items: Sequence[ContentItem], report: str) -> list[str]:
+    """Return the UID of each event; `report` and its number if it has no UID of its own."""
+    uids = [item.find_text(_EVENT_UID, _UID) for item in items]
+    counts = Counter(uids)
+    return [uid if uid and counts[uid] == 1 else f"{report} {n}" for n, uid in enumerate(uids)]
+
+
+def _identify_scanner(header: HeaderElements, root: ContentItem, salt: Salt) -> DeviceIdentity:
+    """Identify the scanner by the header, or by the device observer if other software wrote it."""
+    texts = [header.text(name) for name in ("manufacturer", "model", "serial", "station")]
+    observer = [root.find_text(code, _TEXT) for code in _OBSERVER]
+    if parse_vendor(texts[0]) == "OTHER" and parse_vendor(observer[0]) != "OTHER":
+        texts = observer
+    maker, model, serial, station = texts
+    return identify_device(parse_vendor(maker), model, serial, station, salt)
+
+
+def _parse_irradiation_event(
+    item: ContentItem, key: str, study: str, start: float | None
+) -> IrradiationEvent:
+    """Parse one CT Acquisition container.
+
+    Args:
+        item: the container
+        key: keyed hash that identifies the event
+        study: keyed hash of the study UID
+        start: time for an event that has none, POSIX seconds
+    """
+    t = item.find_datetime(_STARTED)
+    mode = _MODES.get(item.find_code(_TYPE, _CODE))
+    sources = [child for child in item.descendants if child.code == _SOURCE] or [item]
+    loads = tuple(
+        TubeLoad(
+            source.find_number(KVP),
+            source.find_number(TUBE_CURRENT),
+            source.find_number(ROTATION_TIME),
+        )
+        for source in sources
+    )
+    return IrradiationEvent(
+        key=key,
+        study=study,
+        t=start if t is None else t,
+        source="rdsr",
+        seconds=item.find_number(EXPOSURE_TIME),
+        loads=loads,
+        mode=mode,
+        length_mm=item.find_number(SCANNING_LENGTH),
+        collimation_mm=item.find_number(COLLIMATION),
+        pitch=item.find_number(PITCH),
+        ctdi=item.find_number(CTDI),
+        dlp=item.find_number(DLP),
+        ssde=item.find_number(SSDE),
+        ctdi_phantom=CTDI_PHANTOMS.get(item.find_code(_CTDI_PHANTOM, _CODE)),
+        protocol=item.find_protocol_name(),
+        region=clean_body_region(item.find_code(_REGION, _MEANING)),
+    )
+
+
+@dataclass(frozen=True)
+class _ReportContext:
+    """What all items of one report share; `odd_values` collects what they leave out."""
+
+    root: Dataset
+    where: str
+    zone: timedelta
+    site: SitePhantomRule
+    odd_values: set[str]
+
+
+class ContentItem:
+    """One content item of a structured report."""
+
+    def __init__(self, data: Dataset, context: _ReportContext) -> None:
+        self._data, self._context = data, context
+        is_dicom_code = _read_code(data, _NAME, _SCHEME) in ("DCM", "")
+        self.code = _read_code(data, _NAME, _CODE) if is_dicom_code else ""
+
+    @cached_property
+    def descendants(self) -> list[ContentItem]:
+        """All items below this one, outermost first, without those inside events."""
+        return list(self.iterate_descendants(skip=(_EVENT,)))
+
+    def iterate_descendants(self, skip: tuple[str, ...] = ()) -> Iterator[ContentItem]:
+        """Yield all items below this one, outermost first, without those inside `skip` items."""
+        level, count = [self], 0
+        for _ in range(MAX_TREE_DEPTH):
+            children = [
+                ContentItem(data, self._context) for item in level for data in item._read_children()
+            ]
+            count += len(children)
+            if count > MAX_TREE_ITEMS:
+                break
+            yield from children
+            level = [item for item in children if item.code not in skip]
+            if not level:
+                return
+        problem = "has more content items or levels than a dose report can have"
+        raise DataError("E324", problem, where=self._context.where, fix="export the report again")
+
+    def find_text(self, code: str, tag: int) -> str:
+        """Return an element of the outermost item with a concept name, "" if there is none."""
+        return next((read_text(data, tag) for data in self._find(code)), "")
+
+    def find_code(self, code: str, tag: int) -> str:
+        """Return the value or meaning (`tag`) of a CODE item, "" if missing."""
+        return next((_read_code(data, _CODED, tag) for data in self._find(code)), "")
+
+    def find_protocol_name(self) -> str:
+        """Return the Acquisition Protocol without patient data, "" if missing."""
+        name = decode_text(self.find_text(_PROTOCOL, _TEXT), self._context.root)
+        return clean_protocol_name(name, self._context.site.shown_protocols)
+
+    def find_datetime(self, code: str) -> float | None:
+        """Return the value of a DATETIME item, POSIX seconds, None if missing."""
+        return parse_dicom_datetime(self.find_text(code, _STAMP), self._context.zone)
+
+    def find_number(self, quantity: DoseQuantity) -> float | None:
+        """Return the value of a NUM item; None if it is missing or 0, or if it is left out."""
+        values = next(
+            filter(None, (read_items(d, _MEASURED) for d in self._find(quantity.code))), ()
+        )
+        text = read_text(values[0], _NUMERIC).split("\\")[0] if values else ""
+        value = parse_decimal(text)
+        if not text or value == 0:
+            return None
+        factor = quantity.units.get(re.sub(r"[ .*-]", "", _read_code(values[0], _UNITS, _CODE)))
+        if factor and value and quantity.low <= value * factor <= quantity.high:
+            return value * factor
+        unit = "" if quantity.units is _ONE else next(iter(quantity.units))
+        fault = f"is not within {quantity.low:g}..{quantity.high:g} {unit}".rstrip()
+        fault = fault if factor else "has no known unit"
+        self._context.odd_values.add(f"{quantity.name} ({quantity.code}, DCM) {fault}")
+        return None
+
+    def _read_children(self) -> Sequence[Dataset]:
+        children = read_items(self._data, _CONTENT)
+        if not children and read_bytes(self._data, _CONTENT):
+            self._context.odd_values.add("a damaged ContentSequence (0040,A730)")
+        return children
+
+    def _find(self, code: str) -> Iterator[Dataset]:
+        return (item._data for item in self.descendants if item.code == code)
+
+
+def _read_code(data: Dataset, sequence: int, tag: int) -> str:
+    """Return an element of the code in a code sequence, "" if it is missing."""
+    return next((read_text(code, tag) for code in read_items(data, sequence)), "")

@@ -1,0 +1,593 @@
+"""Simulation of a scanner, day by day: phantom, patients, wear, drift, faults and service.
+
+    scanner = SimulatedScanner.new("ct-03", seed=7, scanner=Scanner())
+    while scanner.day < 730:
+        scanner.simulate_day()
+
+The twin sees what a real scanner would show: phantoms, exposures, services. Only the simulation
+knows `truth`. Every random draw is keyed by seed, name and day, so that a run can be repeated.
+Device day d begins at virtual time (d - history) * day_s.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import Any
+
+import numpy as np
+
+from p2pftl.data.scanner import Scanner
+from p2pftl.rng import make_generator
+from p2pftl.scanner.qa import lifecycle, water_phantom
+from p2pftl.scanner.qa import update as qa_update
+from p2pftl.scanner.qa.dosimeter import OUTPUT_DAYS, estimate_tube_output
+from p2pftl.scanner.qa.health import summarize_health
+from p2pftl.scanner.qa.lifecycle import TRUSTED_STATES, LifecycleTransition
+from p2pftl.scanner.qa.protocol import PhantomProtocol, PhantomReading
+from p2pftl.scanner.qa.verdicts import QaPolicy, QaVerdict
+from p2pftl.scanner.simulator.config import SimulationConfig
+from p2pftl.scanner.simulator.faults import (
+    FAULTS_FIXED_BY_SERVICE,
+    LASTING_FAULTS,
+    ScannerGroundTruth,
+    ScheduledFault,
+    advance_fault,
+    apply_fault,
+    apply_service,
+    end_fault,
+    update_phantom_protocol,
+)
+from p2pftl.scanner.simulator.phantom_sampling import (
+    MEAN_SCATTER,
+    RING_FLOOR,
+    RING_FLOOR_SCATTER,
+    sample_phantom_reading,
+)
+from p2pftl.scanner.state.log import DeviceLog, DeviceLogEntry
+from p2pftl.scanner.state.tube import (
+    SECONDS_PER_DAY,
+    Tube,
+    TubeConstants,
+    draw_tube_lifetime,
+    simulate_exposures,
+)
+from p2pftl.synthetic.hardware_condition import HardwareCondition
+
+FIRST_PATIENT_S, PATIENT_INTERVAL_S = 8 * 3600.0, 600.0
+MIN_TUBE_OUTPUT = 0.85  # service replaces a tube whose measured output is below this
+
+
+class SimulatedScanner:
+    """A simulated scanner and the device log of its twin.
+
+    Attributes:
+        truth: true condition of the hardware
+        log: what the twin knows
+        day: next device day to simulate
+        original_scanner: clinical protocol before all changes
+        scheduled_faults: all faults, services and protocol changes
+        ongoing_faults: indices in `scheduled_faults` of those that have begun and not ended
+        started_faults: indices in `scheduled_faults` of those that have begun
+        unrepaired_kinds: kinds of faults that no service has repaired
+        protocol: present protocol of the daily phantom
+        policy: quality assurance policy, adapted to `protocol`
+        state_since: device day on which the lifecycle state was entered
+        tube_count: tubes so far
+        peak_heat_share: highest anode heat of the day, relative to the heat capacity
+        return_day: device day on which a repair or an outage is over
+        pending_repairs: services to do before the scanner returns
+        recent_noise: (measured, expected) noise of the last phantoms, HU
+    """
+
+    def __init__(
+        self,
+        name: str,
+        seed: int,
+        config: SimulationConfig,
+        truth: ScannerGroundTruth,
+        log: DeviceLog,
+        scheduled_faults: Sequence[ScheduledFault],
+    ) -> None:
+        self.name, self.seed, self.config = name, seed, config
+        self.truth, self.log, self.original_scanner = truth, log, truth.scanner
+        self.day = 0
+        self.scheduled_faults = tuple(scheduled_faults)
+        self.ongoing_faults: frozenset[int] = frozenset()
+        self.started_faults: frozenset[int] = frozenset()
+        self.unrepaired_kinds: frozenset[str] = frozenset()
+        self.protocol = config.protocol
+        self.policy = adapt_qa_policy(config.policy, config.protocol)
+        self.lifecycle_state, self.state_since = "commissioning", 0.0
+        self.tube_count = 1
+        self.peak_heat_share = 0.0
+        self.return_day = 0.0
+        self.pending_repairs: tuple[str, ...] = ()
+        self.recent_noise: tuple[tuple[float, float], ...] = ()
+
+    @classmethod
+    def new(
+        cls,
+        name: str,
+        *,
+        seed: int,
+        scanner: Scanner | None = None,
+        config: SimulationConfig | None = None,
+        scheduled_faults: Sequence[ScheduledFault] = (),
+    ) -> SimulatedScanner:
+        """Install a scanner on device day 0.
+
+        Args:
+            name: name of the twin
+            seed: seed of all random draws
+            scanner: clinical protocol
+            config: workload, ageing and quality assurance
+            scheduled_faults: faults, services and protocol changes
+        """
+        config, scanner = config or SimulationConfig(), scanner or Scanner()
+        defaults = asdict(TubeConstants())
+        wear = {key: value for key, value in asdict(config.wear).items() if value != defaults[key]}
+        installed = -config.history * config.day_s + 0.0  # + 0.0: no negative zero
+        log = DeviceLog.create(name, installed, wear=wear)
+        truth = ScannerGroundTruth(
+            Tube(wear=config.wear),
+            draw_tube_lifetime(config.wear, make_generator(seed, "device", name, "tube", 1)),
+            scanner,
+            pattern=_draw_ring_pattern(seed, name),
+        )
+        device = cls(name, seed, config, truth, log, scheduled_faults)
+        values = {
+            "attributes.vendor": scanner.vendor,
+            "attributes.installed": installed,
+            "attributes.tube.cap_MHU": config.wear.cap_MHU,
+            "attributes.tube.cool_MHU_min": config.wear.cool_MHU_min,
+            "tube.number": 1,
+            "tube.installed": installed,
+            "tube.source": "sim",
+            **_build_config_values(truth),
+        }
+        device._record_values(0.0, values, quality="assumed")
+        return device
+
+    @property
+    def condition(self) -> HardwareCondition:
+        """Condition of the hardware for images acquired now.
+
+        The calibration error of `truth.scanner` is not part of it: acquisition adds that.
+        """
+        return self.truth.condition(self._draw_daily_offset(self._current_day, 0))
+
+    @property
+    def clock_skew(self) -> float:
+        """Seconds by which the scanner's clock, and so its log, is fast."""
+        skews = [fault["seconds"] for fault in self._find_ongoing("clock_skew")]
+        return float(sum(skews))
+
+    @property
+    def patient_mix(self) -> Mapping[str, float]:
+        """Class -> share of the patients, as a case_mix_shift sets it; empty without one."""
+        mixes = [fault["labels"] for fault in self._find_ongoing("case_mix_shift")]
+        return mixes[-1] if mixes else {}
+
+    @property
+    def scans_patients(self) -> bool:
+        """Whether patients are scanned today."""
+        return self.log.state.lifecycle in TRUSTED_STATES | {"commissioning"}
+
+    def advance(self, t: float) -> list[DeviceLogEntry]:
+        """Simulate until virtual time `t` and return the new entries of the log.
+
+        Every device day that has begun by then is simulated as a whole.
+        """
+        known = len(self.log)
+        while (self.day - self.config.history) * self.config.day_s <= t:
+            self.simulate_day()
+        # rounded as a plan rounds the days of incidents
+        self._apply_due_faults(round(t / self.config.day_s, 9) + self.config.history)
+        return self.log.entries[known:]
+
+    def scan_extra_phantom(self, t: float) -> None:
+        """Scan an additional phantom at virtual time `t`.
+
+        Does nothing while the scanner is out of use or phantoms are missed.
+        """
+        if self.scans_patients and not self._has_ongoing("missed_qa"):
+            day = t / self.config.day_s + self.config.history
+            self._scan_phantom(day, len(self.log))
+            self._update_lifecycle_state(day)
+
+    def simulate_day(self) -> None:
+        """Simulate one device day: faults, service, phantom, patients, ageing, daily totals."""
+        day = self.day
+        self.peak_heat_share = 0.0
+        self._apply_due_faults(day)
+        self._service_scanner(day)
+        if self.log.state.lifecycle not in ("offline", "maintenance", "retired"):
+            self._calibrate(day)
+            if not self._has_ongoing("missed_qa"):
+                self._scan_phantom(day)
+            if self.scans_patients:
+                self._scan_patients(day)
+        self._age_hardware(day)
+        self._record_daily_totals(day)
+        self._update_lifecycle_state(day)
+        self.day = day + 1
+
+    # ------------------------------------------------------------------ faults
+
+    def _apply_due_faults(self, upto: float) -> None:
+        """Begin and end the faults that are due by device day `upto`, in order of time."""
+        while (change := self._find_next_change()) is not None and change[0] <= upto:
+            day, index, ends = change
+            if ends:
+                self._end_fault(day, index)
+            else:
+                self._start_fault(day, index)
+            self._update_lifecycle_state(day)
+
+    def _find_next_change(self) -> tuple[float, int, bool] | None:
+        """Return the next begin or end of a fault: device day, index, whether it ends."""
+        begins = [
+            (fault.day, index, False)
+            for index, fault in enumerate(self.scheduled_faults)
+            if index not in self.started_faults
+        ]
+        ends = [(self.scheduled_faults[index].until, index, True) for index in self.ongoing_faults]
+        return min(begins + ends, default=None)
+
+    def _start_fault(self, day: float, index: int) -> None:
+        fault = self.scheduled_faults[index]
+        self.started_faults |= {index}
+        self.unrepaired_kinds |= {fault.kind}
+        self.truth = apply_fault(self.truth, fault)
+        if fault.kind in LASTING_FAULTS or math.isfinite(fault.until):
+            self.ongoing_faults |= {index}
+            rest_of_day = min(math.ceil(day), fault.until) - day
+            self.truth = advance_fault(self.truth, fault, rest_of_day)
+        self._record_event(day, fault.kind, _describe_fault(fault), dict(fault.params))
+        self._apply_operational_effects(day, fault)
+
+    def _end_fault(self, day: float, index: int) -> None:
+        fault = self.scheduled_faults[index]
+        self.ongoing_faults -= {index}
+        self.unrepaired_kinds -= {fault.kind}
+        self.truth = end_fault(self.truth, fault, self.original_scanner)
+        if fault.kind.endswith("_change"):
+            self._record_values(day, _build_config_values(self.truth))
+            if fault["qa"]:
+                self._change_phantom_protocol(day, fault, ends=True)
+        self._record_event(day, fault.kind, f"{fault.kind.replace('_', ' ')} is over")
+
+    def _update_lifecycle_state(self, day: float) -> None:
+        if self.lifecycle_state != self.log.state.lifecycle:
+            self.lifecycle_state, self.state_since = self.log.state.lifecycle, day
+
+    def _apply_operational_effects(self, day: float, fault: ScheduledFault) -> None:
+        """Apply what a fault means for the use of the scanner, not for its hardware."""
+        match fault.kind:
+            case "tube_failure":
+                self._fail_tube(day, fault["downtime_h"])
+            case "tube_replace":
+                repairs = ("tube_replace", "air_cal")
+                reason = "planned tube replacement"
+                self._stop_scanner(day, "maintenance", reason, fault["downtime_h"], repairs)
+            case "outage":
+                self._stop_scanner(day, "offline", "no contact", 24 * (fault.until - day), ())
+            case "air_calibration":
+                self._repair(day, "air_cal", 0.5, by="operator")
+            case "water_calibration":
+                self._repair(day, "water_cal", 0.5, by="operator")
+            case "software_upgrade":
+                self._record_service(
+                    day, "software", part=self.truth.software, by="vendor", downtime_h=1.0
+                )
+                if self.log.state.lifecycle in ("active", "warn"):
+                    self._record_transition(day, "baseline", "new software")
+                # a new kernel reconstructs the phantom as well
+                kernels = self.truth.scanner.kernels
+                self._set_phantom_protocol(update_phantom_protocol(self.protocol, fault, kernels))
+        if fault.kind.endswith("_change") or fault.kind == "software_upgrade":
+            self._record_values(day, _build_config_values(self.truth))
+        if fault.kind.endswith("_change") and fault["qa"]:
+            self._change_phantom_protocol(day, fault)
+
+    # ------------------------------------------------------------------ the steps of a day
+
+    def _service_scanner(self, day: int) -> None:
+        """Call service for a scanner in quarantine; return a repaired one to use."""
+        state, ageing = self.log.state.lifecycle, self.config.ageing
+        if state == "quarantined" and day >= self.state_since + ageing.service_days:
+            repairs = self._choose_repairs()
+            shortest, longest = ageing.tube_h if "tube_replace" in repairs else ageing.repair_h
+            hours = float(self._make_generator("repair", day).uniform(shortest, longest))
+            self._stop_scanner(day, "maintenance", "service was called", hours, repairs)
+            return
+        stopped = state in ("maintenance", "offline")
+        if not stopped or day < self.return_day or self._has_ongoing("outage"):
+            return
+        for kind in self.pending_repairs:
+            self._repair(day, kind, 24 * (day - self.state_since), by="service")
+        if self.pending_repairs and state == "offline":
+            self._record_transition(day, "maintenance", "service is here")
+        self.pending_repairs = ()
+        self._record_transition(day, "verifying", "phantoms must pass first")
+
+    def _calibrate(self, day: int) -> None:
+        """Do the routine air calibration, which removes the rings of ageing but not of a fault."""
+        due = day and day % self.config.ageing.air_days == 0
+        if not due or self.log.state.lifecycle not in TRUSTED_STATES:
+            return
+        if "ring" not in self.unrepaired_kinds:
+            self.truth = replace(self.truth, ring=0.0, channels=0)
+        values = {
+            "calibration.last_air": self._to_virtual_time(day),
+            "calibration.source": "sim",
+        }
+        self._record_values(day, values)
+
+    def _scan_phantom(self, day: float, number: int = 0) -> None:
+        """Scan and judge a phantom, with a repeat if a control chart alarms.
+
+        Args:
+            number: number of the phantom on this day, 0 for that of the morning
+        """
+        reading = self._measure_phantom(int(day), number)
+        verdict = qa_update.record_phantom(
+            self.log,
+            reading,
+            self._to_virtual_time(day),
+            self.policy,
+            expected=water_phantom.predict_phantom_noise(self.protocol),
+            scan_repeat=lambda: self._measure_phantom(int(day), number + 1),
+            source="sim",
+        )
+        if output := self._estimate_output(reading, verdict):
+            self._record_values(day, output, quality="derived")
+
+    def _scan_patients(self, day: int) -> None:
+        """Simulate the exposures of the day; a tube at the end of its life stops the scanner."""
+        workload, generator = self.config.workload, self._make_generator("patients", day)
+        count = int(generator.poisson(workload.exams))
+        starts = day * SECONDS_PER_DAY + FIRST_PATIENT_S + PATIENT_INTERVAL_S * np.arange(count)
+        kvp = generator.choice(workload.kvp, count)
+        ma = np.clip(generator.normal(*workload.ma, count), 60, 400)
+        seconds = np.clip(generator.normal(*workload.seconds, count), 2, 15)
+        exposed = simulate_exposures(
+            self.truth.tube, starts.tolist(), kvp.tolist(), ma.tolist(), seconds.tolist()
+        )
+        self.peak_heat_share = exposed.peak_heat_share
+        tube = exposed.tube
+        scan_s = tube.scan_s - self.truth.tube.scan_s
+        arcs = int(generator.poisson(tube.arc_rate() * scan_s))
+        self.truth = replace(self.truth, tube=replace(tube, arcs=tube.arcs + arcs))
+        if tube.damage >= self.truth.fails_at:
+            self._record_event(day, "tube_failure", "the tube failed", {"damage": tube.damage})
+            self._fail_tube(day, 0.0)
+
+    def _age_hardware(self, day: int) -> None:
+        for index in sorted(self.ongoing_faults):
+            fault = self.scheduled_faults[index]
+            self.truth = advance_fault(self.truth, fault, min(1.0, fault.until - day))
+        ageing, generator = self.config.ageing, self._make_generator("age", day)
+        tube, by_use = self.truth.tube, self.config.workload.mean_daily_damage(self.config.wear)
+        self.truth = replace(
+            self.truth,
+            tube=replace(tube, damage=tube.damage + max(0.0, tube.wear.ageing_per_day - by_use)),
+            offset=self.truth.offset + ageing.walk_hu * float(generator.standard_normal()),
+            ring=math.hypot(self.truth.ring, ageing.ring_hu),
+        )
+
+    def _record_daily_totals(self, day: int) -> None:
+        """Record tube totals, an overdue phantom and the health at the end of the day."""
+        t = self._to_virtual_time(day)
+        tube = self.truth.tube.cool_until((day + 1) * SECONDS_PER_DAY)
+        self.truth = replace(self.truth, tube=tube)
+        qa_update.record_overdue_phantom(
+            self.log, t, self.config.day_s, self.config.policy, source="sim"
+        )
+        totals = {
+            "tube.heat_J": tube.heat_J,
+            "tube.scan_s": tube.scan_s,
+            "tube.mAs": tube.mAs,
+            "tube.energy_J": tube.energy_J,
+            "tube.exposures": tube.exposures,
+            "tube.arcs": tube.arcs,
+            "tube.damage": tube.damage,
+            "tube.output": tube.output,
+            "tube.heat_share": tube.heat_J / tube.wear.heat_max,
+            "tube.heat_peak": self.peak_heat_share,
+        }
+        self._record_values(day, totals, quality="derived")
+        per_day = self.config.workload.mean_daily_damage(self.config.wear)
+        health = summarize_health(self.log.state, t, self.config.day_s, self.config.policy, per_day)
+        self._record_values(day, health, quality="derived")
+
+    # ------------------------------------------------------------------ phantoms
+
+    def _measure_phantom(self, day: int, number: int) -> PhantomReading:
+        """Scan a phantom; during a lying_qa fault it shows a scanner without faults."""
+        if self._has_ongoing("lying_qa"):
+            condition = HardwareCondition()
+        else:
+            offset = self._draw_daily_offset(day, number) + self.truth.scanner.hu_offset
+            condition = self.truth.condition(offset)
+        protocol, generator = self.protocol, self._make_generator("phantom", day, number)
+        if self.config.measure == "sampled":
+            return sample_phantom_reading(protocol, generator, condition)
+        image = water_phantom.scan_water_phantom(protocol, generator, condition)[0]
+        return water_phantom.measure_water_phantom(
+            image, protocol.pixel_mm, roi_mm2=protocol.roi_mm2, edge_mm=protocol.edge_mm
+        )
+
+    def _estimate_output(self, reading: PhantomReading, verdict: QaVerdict) -> dict[str, Any]:
+        """Return the state values of the estimated tube output, {} while it is unknown."""
+        if verdict.baseline.n < self.policy.charts.days:
+            return {}
+        noise = (reading.sd, verdict.baseline.sd)
+        self.recent_noise = (*self.recent_noise, noise)[-OUTPUT_DAYS:]
+        output = estimate_tube_output(
+            [measured for measured, _ in self.recent_noise],
+            [expected for _, expected in self.recent_noise],
+        )
+        return {"tube.output_hat": output.value, "tube.output_sd": output.sd} if output else {}
+
+    def _change_phantom_protocol(
+        self, day: float, fault: ScheduledFault, *, ends: bool = False
+    ) -> None:
+        """Scan the phantom with the changed clinical protocol, which needs a new baseline.
+
+        Args:
+            ends: whether the change ends
+        """
+        original = self.config.protocol if ends else None
+        kernels = self.truth.scanner.kernels
+        self._set_phantom_protocol(update_phantom_protocol(self.protocol, fault, kernels, original))
+        self._record_service(day, "baseline", by="physicist", note="another protocol")
+        if self.log.state.lifecycle in ("active", "warn"):
+            self._record_transition(day, "baseline", "another protocol")
+
+    def _set_phantom_protocol(self, protocol: PhantomProtocol) -> None:
+        self.protocol = protocol
+        self.policy = adapt_qa_policy(self.config.policy, protocol)
+        self.recent_noise = ()
+
+    # ------------------------------------------------------------------ service
+
+    def _choose_repairs(self) -> tuple[str, ...]:
+        """Choose services as an engineer would from the log.
+
+        Always calibrate; replace a tube with low output; accept a new baseline if noise is the only
+        alarm.
+        """
+        state = self.log.state
+        measured, expected = state.get("qa.last.sd"), state.get("qa.baseline.sd")
+        if state.get("qa.last.ring", 0.0) > self.policy.limits.ring_hu:
+            return ("air_cal", "water_cal")  # rings also raise the noise
+        if measured and expected and (expected / measured) ** 2 < MIN_TUBE_OUTPUT:
+            return ("tube_replace", "air_cal", "water_cal")
+        alarms = state.get("qa.alarms", [])
+        if alarms and all("noise" in name for name in alarms):
+            return ("air_cal", "water_cal", "baseline")
+        return ("air_cal", "water_cal")
+
+    def _fail_tube(self, day: float, downtime_h: float) -> None:
+        """Stop the scanner for a new tube; a `downtime_h` of 0 draws the hours."""
+        hours = downtime_h or float(
+            self._make_generator("failure", int(day)).uniform(*self.config.ageing.tube_h)
+        )
+        repairs = ("tube_replace", "air_cal", "water_cal")
+        self._stop_scanner(day, "offline", "the tube failed", hours, repairs)
+
+    def _stop_scanner(
+        self, day: float, to: str, reason: str, hours: float, repairs: tuple[str, ...]
+    ) -> None:
+        if to not in lifecycle.LIFECYCLE_TRANSITIONS[self.log.state.lifecycle]:
+            return  # it is already stopped
+        self.return_day, self.pending_repairs = day + hours / 24, repairs
+        self._record_transition(day, to, reason)
+
+    def _repair(self, day: float, kind: str, hours: float, *, by: str) -> None:
+        if kind == "tube_replace":
+            self.tube_count += 1
+        if kind in lifecycle.REBASELINING_SERVICES:
+            self.recent_noise = ()
+        generator = self._make_generator("tube", self.tube_count)
+        fails_at = draw_tube_lifetime(self.config.wear, generator)
+        self.truth = apply_service(self.truth, kind, fails_at)
+        fixed = FAULTS_FIXED_BY_SERVICE.get(kind, frozenset())
+        self.ongoing_faults = frozenset(
+            index for index in self.ongoing_faults if self.scheduled_faults[index].kind not in fixed
+        )
+        self.unrepaired_kinds -= fixed
+        self._record_service(day, kind, by=by, downtime_h=hours)
+
+    # ------------------------------------------------------------------ helpers
+
+    def _find_ongoing(self, kind: str) -> list[ScheduledFault]:
+        faults = [self.scheduled_faults[index] for index in sorted(self.ongoing_faults)]
+        return [fault for fault in faults if fault.kind == kind]
+
+    def _has_ongoing(self, kind: str) -> bool:
+        return bool(self._find_ongoing(kind))
+
+    @property
+    def _current_day(self) -> int:
+        """The device day that was simulated last."""
+        return max(self.day - 1, 0)
+
+    def _draw_daily_offset(self, day: int, number: int) -> float:
+        """Draw the random error of the water value for phantom `number` of a day, HU."""
+        generator = self._make_generator("jitter", day, number)
+        return self.config.ageing.day_hu * float(generator.standard_normal())
+
+    def _to_virtual_time(self, day: float) -> float:
+        return (day - self.config.history) * self.config.day_s + self.clock_skew
+
+    def _make_generator(self, *key: str | int) -> np.random.Generator:
+        return make_generator(self.seed, "device", self.name, *key)
+
+    def _record_values(self, day: float, values: Mapping[str, Any], *, quality: str = "") -> None:
+        data = {"values": values, "quality": quality} if quality else {"values": values}
+        self.log.record("observed", self._to_virtual_time(day), "sim", data)
+
+    def _record_event(
+        self, day: float, kind: str, text: str, params: Mapping[str, Any] | None = None
+    ) -> None:
+        data: dict[str, Any] = {"kind": kind, "text": text}
+        if params is not None:
+            data["params"] = params
+        self.log.record("happened", self._to_virtual_time(day), "sim", data)
+
+    def _record_service(self, day: float, kind: str, **details: Any) -> None:
+        lifecycle.record_maintenance(
+            self.log, self._to_virtual_time(day), kind, source="sim", **details
+        )
+
+    def _record_transition(self, day: float, to: str, reason: str) -> None:
+        transition = LifecycleTransition(to, reason)
+        lifecycle.record_transition(self.log, self._to_virtual_time(day), transition, source="sim")
+
+
+def adapt_qa_policy(policy: QaPolicy, protocol: PhantomProtocol) -> QaPolicy:
+    """Widen the limits of `policy` for phantoms with more noise than the reference protocol.
+
+    The default limits are those of the reference protocol (6 HU of noise). A sharp kernel and thin
+    slices have 30 HU, which alone changes the mean and the ring index.
+    """
+    noise = water_phantom.predict_phantom_noise(protocol)
+    ring_hu = RING_FLOOR[protocol.kernel] * noise * (1 + 4 * RING_FLOOR_SCATTER)
+    mean_sd = math.hypot(policy.charts.mean_sd, MEAN_SCATTER[protocol.kernel] * noise)
+    return replace(
+        policy,
+        limits=replace(policy.limits, ring_hu=max(policy.limits.ring_hu, ring_hu)),
+        charts=replace(policy.charts, mean_sd=mean_sd),
+    )
+
+
+def _draw_ring_pattern(seed: int, name: str) -> int:
+    return int(make_generator(seed, "device", name, "channels").integers(2**31))
+
+
+def _build_config_values(truth: ScannerGroundTruth) -> dict[str, Any]:
+    scanner = truth.scanner
+    optional: dict[str, Any] = {} if scanner.pitch == 1 else {"config.pitch": scanner.pitch}
+    if scanner.modulation:
+        optional["config.modulation_strength"] = scanner.modulation
+        optional["config.reference_mm"] = scanner.reference_mm
+    if scanner.kernels:
+        optional["config.kernel"] = scanner.kernel
+    return optional | {
+        "config.software": truth.software,
+        "config.kernel_group": scanner.kernel_group,
+        "config.kvp": scanner.kvp,
+        "config.dose": scanner.dose,
+        "config.mas": scanner.mas * scanner.dose,
+        "config.slice_mm": scanner.slice_mm,
+        "config.recon": "filtered backprojection",
+    }
+
+
+def _describe_fault(fault: ScheduledFault) -> str:
+    params = ", ".join(f"{name} {value}" for name, value in fault.params.items())
+    return fault.kind.replace("_", " ") + (f": {params}" if params else "")

@@ -1,0 +1,385 @@
+"""Faults, services and protocol changes of a simulated scanner (SCANNER_TWIN.md, section 10)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from p2pftl.data.kernel_table import Kernel, find_kernel
+from p2pftl.data.scanner import Scanner
+from p2pftl.errors import ScenarioError
+from p2pftl.scanner.qa.protocol import PhantomProtocol
+from p2pftl.scanner.state.tube import Tube
+from p2pftl.synthetic.hardware_condition import RING_AT_50_MM, HardwareCondition, ring_peak
+
+# kind -> its parameters with their defaults; None: required
+FAULT_KINDS: Mapping[str, Mapping[str, Any]] = {
+    "hu_drift": {"rate": None},  # HU per day
+    "hu_step": {"hu": None},
+    "gain_drift": {"rate": None},  # per day
+    # either HU at 50 mm from the centre, or the relative gain error of the channels
+    "ring": {"hu": 0.0, "eps": 0.0, "channels": 0},
+    "cupping": {"hu": None},
+    "tube_wear": {"share": None},  # of eta_s
+    "arc_burst": {"count": None},
+    "tube_failure": {"downtime_h": 0.0},  # 0: drawn from `Ageing.tube_h`
+    "tube_replace": {"downtime_h": 8.0},
+    "air_calibration": {},
+    "water_calibration": {},
+    "software_upgrade": {"software": "next", "kernel": ""},
+    "dose_change": {"factor": None, "qa": False},
+    "kvp_change": {"kvp": None, "qa": False},
+    "kernel_change": {"kernel": None, "qa": False},
+    "slice_change": {"slice_mm": None, "qa": False},
+    "missed_qa": {},
+    "lying_qa": {},
+    "outage": {},
+    "clock_skew": {"seconds": None},
+    # class -> share of the patients; changes who is scanned, not the scanner
+    "case_mix_shift": {"labels": {}},
+}
+# have no end
+INSTANT_FAULTS = frozenset(
+    {
+        "tube_wear",
+        "arc_burst",
+        "tube_failure",
+        "tube_replace",
+        "air_calibration",
+        "water_calibration",
+        "software_upgrade",
+    }
+)
+# act every day until they end or are repaired
+LASTING_FAULTS = frozenset(
+    {"hu_drift", "gain_drift", "missed_qa", "lying_qa", "outage", "clock_skew"}
+)
+# change the images acquired afterwards
+IMAGE_FAULTS = frozenset(
+    {
+        "hu_drift",
+        "hu_step",
+        "gain_drift",
+        "ring",
+        "cupping",
+        "tube_wear",
+        "dose_change",
+        "kvp_change",
+        "kernel_change",
+        "slice_change",
+    }
+)
+POSITIVE_PARAMETERS = frozenset(
+    {("tube_wear", "share"), ("arc_burst", "count"), ("dose_change", "factor")}
+)
+NON_NEGATIVE_PARAMETERS = frozenset(
+    {
+        ("ring", "hu"),
+        ("ring", "eps"),
+        ("ring", "channels"),
+        ("tube_failure", "downtime_h"),
+        ("tube_replace", "downtime_h"),
+    }
+)
+FAULTS_FIXED_BY_SERVICE: Mapping[str, frozenset[str]] = {
+    "air_cal": frozenset({"gain_drift", "ring"}),
+    "water_cal": frozenset({"hu_drift", "hu_step", "cupping"}),
+    "tube_replace": frozenset({"tube_wear", "tube_failure", "arc_burst"}),
+}
+
+
+@dataclass(frozen=True)
+class ScheduledFault:
+    """A fault, service or protocol change at a set time.
+
+    Attributes:
+        kind: a key of `FAULT_KINDS`
+        day: device day on which it begins; fractions are allowed
+        until: device day on which it ends
+        params: parameters as listed in `FAULT_KINDS`; `fault["name"]` also gives defaults
+    """
+
+    kind: str
+    day: float
+    until: float = math.inf
+    params: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        """Check kind, days and parameters.
+
+        Raises:
+            ScenarioError: E126 for an unknown kind, E118 for invalid days or parameter values, E109
+                for an unknown parameter, E110 for a missing one
+        """
+        if self.kind not in FAULT_KINDS:
+            raise ScenarioError(
+                "E126",
+                f"no such device incident: {self.kind}",
+                fix="allowed: " + ", ".join(sorted(FAULT_KINDS)),
+            )
+        allowed = FAULT_KINDS[self.kind]
+        if not self.day >= 0 or not self.until > self.day:
+            raise ScenarioError(
+                "E118",
+                f"{self.kind} from day {self.day:g} until {self.until:g}",
+                fix="allowed: 0 <= day < until",
+            )
+        if self.kind in INSTANT_FAULTS and math.isfinite(self.until):
+            raise ScenarioError("E118", f"{self.kind} has no end", fix="leave `until` out")
+        for name in self.params:
+            if name not in allowed:
+                raise ScenarioError(
+                    "E109",
+                    f"{self.kind}: unknown key {name}",
+                    fix="allowed: " + (", ".join(allowed) or "none"),
+                )
+        for name, default in allowed.items():
+            if default is None and self.params.get(name) is None:
+                raise ScenarioError("E110", f"{self.kind} needs {name}")
+            value = self[name]
+            if isinstance(value, int | float):
+                _check_fault_parameter(self.kind, name, value)
+
+    def __getitem__(self, name: str) -> Any:
+        return self.params.get(name, FAULT_KINDS[self.kind][name])
+
+
+def affects_images(kind: str, params: Mapping[str, Any]) -> bool:
+    """Return whether such a fault changes the images that are acquired afterwards."""
+    return kind in IMAGE_FAULTS or (kind == "software_upgrade" and bool(params.get("kernel")))
+
+
+def find_rescan_reason(kind: str, params: Mapping[str, Any]) -> str:
+    """Return why images that are already acquired cannot show such a change, "" if they can."""
+    if kind == "dose_change":
+        return "a higher dose" if params["factor"] > 1 else ""
+    if kind == "software_upgrade":
+        return "another kernel" if params.get("kernel") else ""
+    return {
+        "kvp_change": "another tube voltage",
+        "kernel_change": "another kernel",
+        "slice_change": "other slices",
+    }.get(kind, "")
+
+
+@dataclass(frozen=True)
+class ScannerGroundTruth:
+    """The true condition of a simulated scanner, which its twin only sees in phantoms and headers.
+
+    Attributes:
+        tube: the X-ray tube
+        fails_at: damage at which this tube fails, equivalent seconds
+        scanner: clinical protocol. Its calibration error is added when images are acquired, so
+            `condition` leaves it out.
+        offset: error of the water value, HU
+        gain: relative gain error
+        cupping: cupping artefact, HU
+        ring: ring artefact at 50 mm from the centre, HU
+        channels: number of channels that cause rings, 0 for all
+        pattern: seed of the ring pattern
+        software: software version
+    """
+
+    tube: Tube
+    fails_at: float
+    scanner: Scanner
+    offset: float = 0.0
+    gain: float = 0.0
+    cupping: float = 0.0
+    ring: float = 0.0
+    channels: int = 0
+    pattern: int = 0
+    software: str = "1"
+
+    def condition(self, extra_offset: float = 0.0) -> HardwareCondition:
+        """Return the hardware condition that images are acquired with.
+
+        Args:
+            extra_offset: additional error of the water value on this day, HU
+        """
+        return HardwareCondition(
+            self.tube.output,
+            self.gain,
+            self.offset + extra_offset,
+            self.cupping,
+            self.ring,
+            self.channels,
+            self.pattern,
+        )
+
+
+def apply_fault(truth: ScannerGroundTruth, fault: ScheduledFault) -> ScannerGroundTruth:
+    """Return `truth` after `fault` began.
+
+    Drifts act in `advance_fault`; services and faults of the quality assurance in the simulator.
+    """
+    scanner, tube = truth.scanner, truth.tube
+    match fault.kind:
+        case "hu_step":
+            return replace(truth, offset=truth.offset + fault["hu"])
+        case "ring":
+            amplitude = fault["hu"] or ring_peak(fault["eps"], scanner.kernel_group, 50.0)
+            ring = math.hypot(truth.ring, amplitude)
+            return replace(truth, ring=ring, channels=int(fault["channels"]))
+        case "cupping":
+            return replace(truth, cupping=truth.cupping + fault["hu"])
+        case "tube_wear":
+            damage = tube.damage + fault["share"] * tube.wear.eta_s
+            return replace(truth, tube=replace(tube, damage=damage))
+        case "arc_burst":
+            return replace(truth, tube=replace(tube, arcs=tube.arcs + int(fault["count"])))
+        case "software_upgrade":
+            truth = replace(truth, software=str(fault["software"]))
+            return _change_protocol(truth, kernel=fault["kernel"] or scanner.kernel)
+        case "dose_change":
+            return _change_protocol(truth, dose=scanner.dose * fault["factor"])
+        case "kvp_change":
+            return _change_protocol(truth, kvp=fault["kvp"])
+        case "kernel_change":
+            return _change_protocol(truth, kernel=fault["kernel"])
+        case "slice_change":
+            return _change_protocol(truth, slice_mm=fault["slice_mm"])
+    return truth
+
+
+def end_fault(
+    truth: ScannerGroundTruth, fault: ScheduledFault, original_scanner: Scanner
+) -> ScannerGroundTruth:
+    """Return `truth` after `fault` ended by itself; the error left by a drift remains.
+
+    Args:
+        original_scanner: clinical protocol before all changes
+    """
+    match fault.kind:
+        case "hu_step":
+            return replace(truth, offset=truth.offset - fault["hu"])
+        case "cupping":
+            return replace(truth, cupping=truth.cupping - fault["hu"])
+        case "ring":
+            return replace(truth, ring=0.0, channels=0)
+        case "dose_change":
+            return _change_protocol(truth, dose=truth.scanner.dose / fault["factor"])
+        case "kvp_change":
+            return _change_protocol(truth, kvp=original_scanner.kvp)
+        case "kernel_change":
+            return _change_protocol(truth, kernel=original_scanner.kernel)
+        case "slice_change":
+            return _change_protocol(truth, slice_mm=original_scanner.slice_mm)
+    return truth
+
+
+def advance_fault(
+    truth: ScannerGroundTruth, fault: ScheduledFault, days: float
+) -> ScannerGroundTruth:
+    """Return `truth` after a drift went on for `days`; other faults change nothing."""
+    if fault.kind == "hu_drift":
+        return replace(truth, offset=truth.offset + fault["rate"] * days)
+    if fault.kind == "gain_drift":
+        return replace(truth, gain=truth.gain + fault["rate"] * days)
+    return truth
+
+
+def apply_service(truth: ScannerGroundTruth, service: str, fails_at: float) -> ScannerGroundTruth:
+    """Return `truth` after a service.
+
+    Args:
+        service: air_cal, water_cal or tube_replace; others change nothing
+        fails_at: damage at which a new tube fails, equivalent seconds
+    """
+    if service == "air_cal":
+        return replace(truth, gain=0.0, ring=0.0, channels=0, pattern=truth.pattern + 1)
+    if service == "water_cal":
+        scanner = replace(truth.scanner, hu_offset=0.0)
+        return replace(truth, offset=0.0, cupping=0.0, scanner=scanner)
+    if service == "tube_replace":
+        return replace(truth, tube=Tube(wear=truth.tube.wear, t=truth.tube.t), fails_at=fails_at)
+    return truth
+
+
+def update_phantom_protocol(
+    protocol: PhantomProtocol,
+    fault: ScheduledFault,
+    kernels: Mapping[str, Kernel],
+    original_protocol: PhantomProtocol | None = None,
+) -> PhantomProtocol:
+    """Return the phantom protocol after a change of the clinical protocol or of the software.
+
+    Args:
+        fault: a protocol change or a software upgrade
+        kernels: added kernels by name
+        original_protocol: the protocol to return to when the change ends, None when it begins
+
+    Raises:
+        ScenarioError: E118 for a protocol that the model does not cover
+    """
+    if fault.kind == "dose_change":
+        factor = fault["factor"]
+        mas = protocol.mas / factor if original_protocol else protocol.mas * factor
+        return replace(protocol, mas=mas)
+    if name := {"kvp_change": "kvp", "slice_change": "slice_mm"}.get(fault.kind):
+        value = getattr(original_protocol, name) if original_protocol else fault[name]
+        return replace(protocol, **{name: value})
+    if original_protocol:
+        return replace(protocol, kernel=original_protocol.kernel, mtf=original_protocol.mtf)
+    if not fault["kernel"]:
+        return protocol
+    kernel = find_kernel(fault["kernel"], kernels)
+    return replace(protocol, kernel=kernel.group, mtf=kernel.mtf)
+
+
+def validate_faults(
+    scanner: Scanner, protocol: PhantomProtocol, scheduled_faults: Sequence[ScheduledFault]
+) -> None:
+    """Check before a simulation that no fault leads to a protocol the model does not cover.
+
+    Raises:
+        ScenarioError: E118 for such a fault
+    """
+    truth, phantom_protocol = ScannerGroundTruth(Tube(), math.inf, scanner), protocol
+    changes = []  # (day, index of the fault, whether it ends)
+    for index, fault in enumerate(scheduled_faults):
+        changes.append((fault.day, index, False))
+        if math.isfinite(fault.until):
+            changes.append((fault.until, index, True))
+    for _, index, ends in sorted(changes):
+        fault = scheduled_faults[index]
+        truth = end_fault(truth, fault, scanner) if ends else apply_fault(truth, fault)
+        if fault.params.get("qa") or fault.kind == "software_upgrade":
+            original = protocol if ends else None
+            phantom_protocol = update_phantom_protocol(
+                phantom_protocol, fault, scanner.kernels, original
+            )
+
+
+def _check_fault_parameter(kind: str, name: str, value: float) -> None:
+    """Raise ScenarioError E118 if `value` is outside the allowed range."""
+    if not math.isfinite(value):
+        raise ScenarioError("E118", f"{kind}: {name} = {value:g}", fix="allowed: a finite number")
+    if (kind, name) in POSITIVE_PARAMETERS and value <= 0:
+        raise ScenarioError("E118", f"{kind}: {name} = {value:g}", fix="allowed: above 0")
+    if (kind, name) in NON_NEGATIVE_PARAMETERS and value < 0:
+        raise ScenarioError("E118", f"{kind}: {name} = {value:g}", fix="allowed: 0 or more")
+
+
+def _change_protocol(truth: ScannerGroundTruth, **settings: Any) -> ScannerGroundTruth:
+    """Return `truth` with other settings of the clinical protocol.
+
+    Raises:
+        ScenarioError: E118 for settings that the model does not cover
+    """
+    scanner = replace(truth.scanner, **settings)
+    valid = (
+        70 <= scanner.kvp <= 140
+        and 0 < scanner.dose < math.inf
+        and 0.5 <= scanner.slice_mm <= 10
+        and scanner.kernel in (*RING_AT_50_MM, *scanner.kernels)
+    )
+    if not valid:
+        raise ScenarioError(
+            "E118",
+            "a device incident leads to a protocol that the model does not cover",
+            fix="allowed: 70..140 kV, 0.5..10 mm slices, a known kernel",
+        )
+    return replace(truth, scanner=scanner)

@@ -1,0 +1,92 @@
+"""Draw the values measured in a phantom from their distribution, without simulating its image.
+
+Twenty scanners over two years have 15,000 phantoms. Simulating an image takes 20 ms, this 0.1 ms.
+The spread of each value was measured on 100 simulated images with the reference protocol (200 mm of
+water, 512 pixels over 250 mm); a test compares both.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import lru_cache
+
+import numpy as np
+
+from p2pftl.scanner.qa.protocol import PhantomProtocol, PhantomReading
+from p2pftl.scanner.qa.water_phantom import predict_phantom_noise
+from p2pftl.synthetic.acquisition import TYPICAL_GEOMETRY, compute_mean_nps_frequency, compute_mtf50
+from p2pftl.synthetic.artefacts import make_ring_artefact
+from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
+
+# standard deviation of the mean of a region, relative to the noise
+MEAN_SCATTER = {"soft": 0.020, "standard": 0.020, "lung": 0.012, "bone": 0.012}
+# relative standard deviation of the noise measured in a region
+SD_SCATTER = {"soft": 0.037, "standard": 0.030, "lung": 0.023, "bone": 0.023}
+# ring index of a scanner without rings, relative to the noise
+RING_FLOOR = {"soft": 0.047, "standard": 0.047, "lung": 0.047, "bone": 0.048}
+RING_FLOOR_SCATTER, AIR_SCATTER, MTF_SCATTER, NPS_SCATTER = 0.08, 0.005, 0.0006, 0.002
+RING_FILTER_GAIN = 0.76  # share of a ring's amplitude that remains after the 9-bin running mean
+# MTF50 measured at the edge, relative to that of the model
+EDGE_MTF = {"soft": 1.055, "standard": 1.014, "lung": 0.973, "bone": 0.973}
+# error at the centre and at 70 mm, HU: a soft kernel blurs the air outside into the phantom
+SOFT_BIAS = {"soft": (-0.39, -0.73)}
+
+
+def sample_phantom_reading(
+    protocol: PhantomProtocol,
+    generator: np.random.Generator,
+    condition: HardwareCondition = NO_FAULTS,
+) -> PhantomReading:
+    """Draw the values measured in one phantom.
+
+    Args:
+        protocol: protocol of the phantom
+        generator: source of random numbers
+        condition: condition of the hardware
+    """
+    kernel, sigma = protocol.kernel, predict_phantom_noise(protocol, output=condition.output)
+    unit_mean, unit_sd, unit_edges = (
+        _measure_unit_rings(protocol, condition.pattern, condition.channels)
+        if condition.ring
+        else (0.0, 0.0, (0.0,) * 4)
+    )
+    gain = 1 + condition.gain
+    # means of the regions: the centre, then the four outer ones
+    rings = [condition.ring * unit_mean, *(condition.ring * edge for edge in unit_edges)]
+    cupping = [-condition.cupping * (1 - (r / 100) ** 2) for r in (0.0, *(protocol.edge_mm,) * 4)]
+    scatter = generator.standard_normal(5) * sigma * MEAN_SCATTER[kernel]
+    centre_bias, edge_bias = SOFT_BIAS.get(kernel, (0.0, 0.0))
+    means = np.array(rings) + cupping + scatter + [centre_bias, *(edge_bias,) * 4]
+    regions = means * gain + 1000 * condition.gain + condition.offset
+    sd = math.hypot(sigma, condition.ring * unit_sd) * gain
+    floor_scatter = 1 + RING_FLOOR_SCATTER * generator.standard_normal()
+    floor = RING_FLOOR[kernel] * sigma * gain * floor_scatter
+    extra = generator.standard_normal(4)
+    return PhantomReading(
+        mean=float(regions[0]),
+        sd=float(sd * (1 + SD_SCATTER[kernel] * extra[0])),
+        unif=float(np.abs(regions[1:] - regions[0]).max()),
+        air=float(-1000 + condition.offset + AIR_SCATTER * extra[1]),
+        ring=float(math.hypot(floor, RING_FILTER_GAIN * condition.ring * gain)),
+        mtf50=float(compute_mtf50(protocol.curve) * EDGE_MTF[kernel] + MTF_SCATTER * extra[2]),
+        nps_f=float(compute_mean_nps_frequency(protocol.curve) + NPS_SCATTER * extra[3]),
+    )
+
+
+@lru_cache(maxsize=256)
+def _measure_unit_rings(
+    protocol: PhantomProtocol, pattern: int, channels: int
+) -> tuple[float, float, tuple[float, ...]]:
+    """Return mean and sd at the centre, and the means of the outer regions, for rings of 1 HU."""
+    rings = make_ring_artefact(
+        protocol.size, protocol.pixel_mm, TYPICAL_GEOMETRY.sample_mm, pattern, channels
+    ).numpy()
+    line = (np.arange(protocol.size) - (protocol.size - 1) / 2) * protocol.pixel_mm
+    radius_squared, far = protocol.roi_mm2 / math.pi, protocol.edge_mm
+    positions = ((-far, 0.0), (far, 0.0), (0.0, far), (0.0, -far))
+    means = [
+        float(rings[(line[:, None] - y) ** 2 + (line[None] - x) ** 2 < radius_squared].mean())
+        for y, x in positions
+    ]
+    centre = rings[line[:, None] ** 2 + line[None] ** 2 < radius_squared]
+    return float(centre.mean()), float(centre.std()), tuple(means)

@@ -1,0 +1,375 @@
+"""The state of a device: its known values, each with time and source.
+
+The state is computed from the device's log and never set directly:
+
+    state = apply_fact(state, fact)
+
+It has the shape of an Eclipse Ditto thing: static attributes, and features with properties and
+desired properties. The twin only advises: it records a desired value, and a human acknowledges it.
+The property itself changes when new data from the device show the change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from p2pftl.errors import CheckpointError
+from p2pftl.scanner.state.schema import QUALITIES, SOURCES, STATE_SCHEMA, ValueQuality
+from p2pftl.scanner.state.tube import Tube, TubeConstants
+
+TUBE_TOTALS = ("heat_J", "scan_s", "mAs", "energy_J", "exposures", "arcs", "damage")
+
+
+@dataclass(frozen=True)
+class DeviceFact:
+    """One event in the life of a device.
+
+    Attributes:
+        kind: a key of `FACT_HANDLERS`
+        t: time on the twin's clock, s (virtual time, or POSIX time for a real scanner)
+        source: header, rdsr, qa, log, manual or sim
+        data: JSON values with finite numbers; the fields depend on `kind`
+    """
+
+    kind: str
+    t: float
+    source: str
+    data: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class ValueRecord:
+    """A value of the device state with its origin.
+
+    Attributes:
+        recorded_value: the value, None if missing
+        t: time of the value, s; None if nothing was ever recorded
+        quality: measured, derived, assumed or missing
+    """
+
+    recorded_value: Any
+    unit: str
+    t: float | None
+    source: str
+    quality: ValueQuality
+
+
+@dataclass(frozen=True)
+class DesiredValue:
+    """A value that the twin advises, and the answer of the staff.
+
+    Attributes:
+        t: time of the advice, s
+        by: who answered, "" before an answer
+        at: time of the answer, s
+        accepted: whether the advice was accepted
+    """
+
+    advised_value: Any
+    unit: str
+    t: float
+    reason: str
+    by: str = ""
+    at: float | None = None
+    accepted: bool | None = None
+
+
+@dataclass(frozen=True)
+class DeviceState:
+    """The state of a device, computed from its log.
+
+    Attributes:
+        name: name of the twin, never a serial number
+        revision: number of facts applied so far
+        records: path in `STATE_SCHEMA` -> value
+        desired: path -> advised value
+        maintenance: recorded services, oldest first
+        quarantine: time windows {since, until, reason} whose images must not be used
+        wear: constants of this device's tube
+        protocols: name of a phantom protocol -> its own values of qa.* and lifecycle.passes;
+            empty for a simulated scanner
+        failed_protocols: protocols that must pass before the device is trusted again
+    """
+
+    name: str = ""
+    revision: int = 0
+    records: Mapping[str, ValueRecord] = field(default_factory=dict)
+    desired: Mapping[str, DesiredValue] = field(default_factory=dict)
+    maintenance: tuple[Mapping[str, Any], ...] = ()
+    quarantine: tuple[Mapping[str, Any], ...] = ()
+    wear: TubeConstants = field(default_factory=TubeConstants)
+    protocols: Mapping[str, DeviceState] = field(default_factory=dict)
+    failed_protocols: frozenset[str] = frozenset()
+
+    def get_record(self, path: str) -> ValueRecord:
+        """Return the record at `path`, with quality "missing" if there is none.
+
+        Raises:
+            KeyError: if `path` is not in the schema
+        """
+        return self.records.get(path) or ValueRecord(
+            None, STATE_SCHEMA[path].unit, None, "", "missing"
+        )
+
+    def get(self, path: str, default: Any = None) -> Any:
+        """Return the value at `path`, or `default` if it is missing."""
+        value = self.get_record(path).recorded_value
+        return default if value is None else value
+
+    @property
+    def lifecycle(self) -> str:
+        return str(self.get("lifecycle.state", "commissioning"))
+
+    @property
+    def tube(self) -> Tube:
+        """The tube after its last recorded exposure."""
+        totals = {name: self.get(f"tube.{name}", 0) for name in TUBE_TOTALS}
+        return Tube(wear=self.wear, t=self.get_record("tube.heat_J").t or 0.0, **totals)
+
+
+def apply_fact(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Return the state after `fact`.
+
+    Raises:
+        CheckpointError: E505 if the fact has an unknown kind or source, or invalid fields
+    """
+    if fact.kind not in FACT_HANDLERS or fact.source not in SOURCES:
+        raise CheckpointError(
+            "E505",
+            "a device fact has an unknown kind or source",
+            fix="upgrade p2pftl if a newer version wrote it",
+        )
+    try:
+        return replace(FACT_HANDLERS[fact.kind](state, fact), revision=state.revision + 1)
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise CheckpointError("E505", f"a device fact {fact.kind} has invalid fields") from error
+
+
+def replay_facts(facts: Iterable[DeviceFact]) -> DeviceState:
+    """Return the state after all `facts`."""
+    state = DeviceState()
+    for fact in facts:
+        state = apply_fact(state, fact)
+    return state
+
+
+# ------------------------------------------------ one function per kind of fact; {...}: its `data`
+
+
+def _apply_created(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply the first fact of a log: {name, wear?}; `wear` holds non-default tube constants."""
+    wear = TubeConstants(**fact.data.get("wear", {}))
+    state = replace(state, name=str(fact.data["name"]), wear=wear)
+    return _set_values(state, fact, {"lifecycle.state": "commissioning", "lifecycle.since": fact.t})
+
+
+def _apply_observed(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply values from a header, a dose report or a simulation: {values: {path: value}, quality?}.
+
+    A value of None is missing at the source.
+    """
+    return _set_values(state, fact, fact.data["values"], fact.data.get("quality", "measured"))
+
+
+def _apply_exposed(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply the effect of an exposure on the tube: {kvp, ma, s, quality?}."""
+    tube = state.tube
+    if "tube.heat_J" not in state.records:
+        tube = replace(tube, t=fact.t)  # the first exposure: the tube is cold
+    kvp, ma, seconds = (float(fact.data[name]) for name in ("kvp", "ma", "s"))
+    return _set_tube(state, fact, tube.cool_until(fact.t).expose(kvp, ma, seconds))
+
+
+def _apply_recounted(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply the tube's totals after a correction: {tube: {t, each of TUBE_TOTALS}, quality}."""
+    return _set_tube(state, fact, Tube(wear=state.wear, **fact.data["tube"]))
+
+
+def _set_tube(state: DeviceState, fact: DeviceFact, tube: Tube) -> DeviceState:
+    values = {f"tube.{name}": getattr(tube, name) for name in TUBE_TOTALS}
+    values |= {
+        "tube.heat_share": tube.heat_J / state.wear.heat_max,
+        "tube.output": tube.output,
+        "tube.source": fact.source,
+    }
+    state = _set_values(state, fact, values, fact.data.get("quality", "derived"))
+    # the heat is that at the end of the exposure, from which cooling continues
+    heat = replace(state.records["tube.heat_J"], t=tube.t)
+    return replace(state, records={**state.records, "tube.heat_J": heat})
+
+
+def _apply_exam(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Accept the dose of an exam, which changes no value: {exam, dose, replaces?}.
+
+    `dose` has the fields of `exam_doses.ExamDose`, or is None if the exam is withdrawn.
+    """
+    _ = fact.data["exam"], fact.data["dose"]  # both are required
+    return state
+
+
+def _apply_qa(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply the result of a phantom, or its absence: {values: {path below qa: value}, quality?}.
+
+    With {protocol} the values are those of this protocol, and with {main: true} of the device too.
+    """
+    if (name := fact.data.get("protocol")) is None:
+        return _set_qa_values(state, fact)
+    chart = _set_qa_values(state.protocols.get(name, DeviceState()), fact)
+    failed = state.failed_protocols | ({name} if chart.get("qa.status") == "fail" else set())
+    state = replace(state, protocols={**state.protocols, name: chart}, failed_protocols=failed)
+    return _set_qa_values(state, fact) if fact.data.get("main") else state
+
+
+def _set_qa_values(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Set the values of a `qa` fact, and count the phantoms that pass in a row."""
+    values = {f"qa.{name}": value for name, value in fact.data["values"].items()}
+    if "qa.status" in values:
+        values["lifecycle.passes"] = (
+            state.get("lifecycle.passes", 0) + 1 if values["qa.status"] == "pass" else 0
+        )
+    return _set_values(state, fact, values, fact.data.get("quality", "measured"))
+
+
+def _apply_lifecycle(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply a change of the lifecycle state: {to, reason}."""
+    values = {
+        "lifecycle.state": str(fact.data["to"]),
+        "lifecycle.since": fact.t,
+        "lifecycle.reason": str(fact.data["reason"]),
+    }
+    if fact.data["to"] in ("baseline", "active"):
+        state = replace(state, failed_protocols=frozenset())
+    state = _set_protocol_values(state, fact, {"lifecycle.passes": 0})
+    return _set_values(state, fact, {**values, "lifecycle.passes": 0})
+
+
+def _apply_maintained(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply a service: {kind, part, by, note, downtime_h}.
+
+    The control charts restart. The baseline restarts after a new tube, detector or software, and
+    when a physicist accepts the present image quality (kind "baseline"), which also
+    ends the wait for protocols that failed.
+    """
+    service = {name: fact.data[name] for name in ("kind", "part", "by", "note", "downtime_h")}
+    kind = service["kind"]
+    values: dict[str, Any] = {}
+    if kind != "inspection":
+        values |= {"qa.cusum.up": 0.0, "qa.cusum.dn": 0.0, "qa.ewma": 0.0, "qa.alarms": []}
+    if kind in ("tube_replace", "detector", "software", "baseline"):
+        values |= {"qa.baseline.mean": None, "qa.baseline.sd": None, "qa.baseline.n": 0}
+    state = _set_protocol_values(state, fact, values)
+    if kind == "baseline":
+        state = _set_protocol_values(state, fact, {"qa.status": None, "qa.reason": None})
+        state = replace(state, failed_protocols=frozenset())
+    if kind == "tube_replace":
+        values |= {
+            f"tube.{name}": 0 if name in ("exposures", "arcs") else 0.0 for name in TUBE_TOTALS
+        }
+        values |= {
+            "tube.installed": fact.t,
+            "tube.number": state.get("tube.number", 1) + 1,
+            "tube.output": 1.0,
+        }
+        values |= {
+            f"tube.{name}": None
+            for name in ("output_hat", "output_sd", "rul_days.p10", "rul_days.p50", "rul_days.p90")
+        }
+    if kind == "air_cal":
+        values |= {"calibration.last_air": fact.t, "calibration.last_any": fact.t}
+    if kind == "water_cal":
+        values |= {
+            "calibration.last_water": fact.t,
+            "calibration.last_any": fact.t,
+            "calibration.offset_hu": 0.0,
+        }
+    service = {"t": fact.t, **service, "source": fact.source}
+    return _set_values(replace(state, maintenance=(*state.maintenance, service)), fact, values)
+
+
+def _apply_desired(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply an advised value: {path, v, reason}."""
+    path = fact.data["path"]
+    advice = DesiredValue(fact.data["v"], STATE_SCHEMA[path].unit, fact.t, str(fact.data["reason"]))
+    return replace(state, desired={**state.desired, path: advice})
+
+
+def _apply_acknowledged(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply a human's answer to an advised value: {path, by, accepted}."""
+    path = fact.data["path"]
+    advice = replace(
+        state.desired[path],
+        by=str(fact.data["by"]),
+        at=fact.t,
+        accepted=bool(fact.data["accepted"]),
+    )
+    return replace(state, desired={**state.desired, path: advice})
+
+
+def _apply_quarantine(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Apply a quarantine window: {since, until, reason}; `until` is None while it is open.
+
+    A window with the same `since` is replaced.
+    """
+    since, until = float(fact.data["since"]), fact.data["until"]
+    window = {
+        "since": since,
+        "until": None if until is None else float(until),
+        "reason": str(fact.data["reason"]),
+    }
+    others = [known for known in state.quarantine if known["since"] != since]
+    return replace(state, quarantine=(*others, window))
+
+
+def _apply_happened(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Accept a note that changes no value, e.g. a simulated incident: {kind, text, params?}."""
+    _ = fact.data["kind"], fact.data["text"]  # both are required
+    return state
+
+
+def _apply_model_flag(state: DeviceState, fact: DeviceFact) -> DeviceState:
+    """Raise or clear the maintenance flag: {up, text, metric?, value?, best?}."""
+    text = str(fact.data["text"])
+    flag = text if fact.data["up"] else ""
+    return _set_values(state, fact, {"maintenance.flag": flag}, "derived")
+
+
+FACT_HANDLERS = {
+    "created": _apply_created,
+    "observed": _apply_observed,
+    "exposed": _apply_exposed,
+    "recounted": _apply_recounted,
+    "exam": _apply_exam,
+    "qa": _apply_qa,
+    "lifecycle": _apply_lifecycle,
+    "maintained": _apply_maintained,
+    "desired": _apply_desired,
+    "acknowledged": _apply_acknowledged,
+    "quarantine": _apply_quarantine,
+    "happened": _apply_happened,
+    "model_flag": _apply_model_flag,
+}
+
+
+def _set_protocol_values(
+    state: DeviceState, fact: DeviceFact, values: Mapping[str, Any]
+) -> DeviceState:
+    charts = {name: _set_values(chart, fact, values) for name, chart in state.protocols.items()}
+    return replace(state, protocols=charts)
+
+
+def _set_values(
+    state: DeviceState,
+    fact: DeviceFact,
+    values: Mapping[str, Any],
+    quality: ValueQuality = "measured",
+) -> DeviceState:
+    if quality not in QUALITIES:
+        raise ValueError(quality)
+    records = dict(state.records)
+    for path, value in values.items():
+        unit = STATE_SCHEMA[path].unit
+        value_quality = "missing" if value is None else quality
+        records[path] = ValueRecord(value, unit, fact.t, fact.source, value_quality)
+    return replace(state, records=records)

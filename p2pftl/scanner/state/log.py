@@ -1,0 +1,249 @@
+"""Append-only log of a device: one line of JSON per entry, each chained to the last by its hash.
+
+    log = DeviceLog.create("ct-03", 0.0)
+    log.record("observed", t, "header", {"values": {"config.kvp": 120.0}})
+    log.state.get("config.kvp")
+
+Reading verifies every line byte for byte. The hashes reveal changed, missing or reordered entries.
+A missing end, or a log that was rewritten as a whole, is only detected with a hash of the last
+entry that was kept elsewhere (`expected`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from p2pftl.errors import CheckpointError
+from p2pftl.scanner.state.device_state import DeviceFact, DeviceState, apply_fact
+
+LOG_FORMAT = 1
+GENESIS_HASH = "0" * 64
+MAX_LINE_BYTES = 1_000_000
+
+
+@dataclass(frozen=True)
+class DeviceLogEntry:
+    """One entry of a device log.
+
+    Attributes:
+        n: number of the entry, from 0
+        fact: what happened
+        previous: `hash` of the entry before, `GENESIS_HASH` for the first
+        hash: SHA-256 of this entry, hexadecimal
+    """
+
+    n: int
+    fact: DeviceFact
+    previous: str
+    hash: str
+
+    def line(self) -> bytes:
+        """Return the entry as a line of the file, without the newline."""
+        body = _build_entry_body(self.n, self.fact, self.previous)
+        return _encode_canonical_json({**body, "hash": self.hash})
+
+
+class DeviceLog:
+    """The log of one device, with the state that follows from it.
+
+    Attributes:
+        entries: all entries, oldest first
+        state: device state after the last entry
+        head_hash: hash of the last entry
+    """
+
+    def __init__(self) -> None:
+        self.entries: list[DeviceLogEntry] = []
+        self.state = DeviceState()
+        self.head_hash = GENESIS_HASH
+
+    @classmethod
+    def create(
+        cls, name: str, t: float, *, source: str = "sim", wear: Mapping[str, Any] | None = None
+    ) -> DeviceLog:
+        """Begin the log of device `name` at time `t`.
+
+        Args:
+            wear: fields of `TubeConstants` that differ from the defaults
+        """
+        data: dict[str, Any] = {"name": name, "format": LOG_FORMAT}
+        if wear:
+            data["wear"] = dict(wear)
+        log = cls()
+        log.record("created", t, source, data)
+        return log
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def record(self, kind: str, t: float, source: str, data: Mapping[str, Any]) -> DeviceLogEntry:
+        """Append a fact, and return its entry; the arguments are the fields of `DeviceFact`.
+
+        Raises:
+            CheckpointError: E505 for an unknown kind or path, and for data that is not finite JSON
+        """
+        fact = DeviceFact(kind, float(t), source, data)
+        try:
+            body = _encode_canonical_json(_build_entry_body(len(self), fact, self.head_hash))
+        except (TypeError, ValueError) as error:
+            raise CheckpointError("E505", f"a device fact {kind} is not finite JSON") from error
+        # parsed again, so that the state is the same as after reading the log from a file
+        fact = replace(fact, data=json.loads(body)["data"])
+        self.state = apply_fact(self.state, fact)
+        entry = DeviceLogEntry(len(self), fact, self.head_hash, _hash_entry_body(body))
+        self.head_hash = entry.hash
+        self.entries.append(entry)
+        return entry
+
+    def fork(self) -> DeviceLog:
+        """Return an independent copy of the log."""
+        copy = DeviceLog()
+        copy.entries, copy.state, copy.head_hash = list(self.entries), self.state, self.head_hash
+        return copy
+
+    def lines(self, since: int = 0) -> bytes:
+        """Return the entries from number `since` on as lines of the file."""
+        return b"".join(entry.line() + b"\n" for entry in self.entries[since:])
+
+    @classmethod
+    def read(cls, data: bytes, *, where: str = "", expected: str = "") -> DeviceLog:
+        """Read and verify a log.
+
+        Args:
+            data: content of the file
+            where: name of the file for error messages
+            expected: hash that the last entry must have, "" if unknown
+
+        Raises:
+            CheckpointError: E502 with the number of the first invalid entry, E505 for an unknown
+                format
+        """
+        log = cls()
+        lines = data.split(b"\n")
+        if lines.pop() != b"":
+            raise _make_log_error(len(lines), where, "is cut short")
+        for number, line in enumerate(lines):
+            log._append_line(number, line, where)
+        if not log.entries:
+            raise _make_log_error(0, where, "is missing: the log is empty")
+        if expected and log.head_hash != expected:
+            raise _make_log_error(len(log) - 1, where, "has not the expected hash")
+        return log
+
+    def _append_line(self, number: int, line: bytes, where: str) -> None:
+        if len(line) > MAX_LINE_BYTES:
+            raise _make_log_error(number, where, "is too long")
+        try:
+            body = json.loads(line)
+            entry_hash = body.pop("hash")
+            valid = (
+                _encode_canonical_json({**body, "hash": entry_hash}) == line
+                and _hash_entry_body(_encode_canonical_json(body)) == entry_hash
+                and body["n"] == number
+                and body["previous"] == self.head_hash
+            )
+            fact = DeviceFact(body["kind"], float(body["t"]), body["source"], body["data"])
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+            raise _make_log_error(number, where, "cannot be read") from error
+        if not valid:
+            raise _make_log_error(number, where, "is invalid: it was changed or moved")
+        is_first, is_created = number == 0, fact.kind == "created"
+        if is_first != is_created or (is_first and fact.data.get("format") != LOG_FORMAT):
+            raise CheckpointError(
+                "E505",
+                f"entry {number} of the device log has another format",
+                where=where,
+                fix="upgrade p2pftl",
+            )
+        self.state = apply_fact(self.state, fact)
+        self.entries.append(DeviceLogEntry(number, fact, self.head_hash, entry_hash))
+        self.head_hash = entry_hash
+
+
+def load_device_log(path: Path, *, expected: str = "") -> DeviceLog:
+    """Read and verify the log in file `path`.
+
+    Args:
+        expected: hash that the last entry must have, "" if unknown
+
+    Raises:
+        CheckpointError: E501 if there is no such file; E502, E505 as `DeviceLog.read`
+    """
+    try:
+        data = path.read_bytes()
+    except OSError as error:
+        raise CheckpointError(
+            "E501",
+            "no device log here",
+            where=path.name,
+            fix="give the folder of a run or a device",
+        ) from error
+    return DeviceLog.read(data, where=path.name, expected=expected)
+
+
+def append_log_entries(path: Path, log: DeviceLog, since: int) -> int:
+    """Append the entries from number `since` on to file `path` and sync it to disk.
+
+    Return the number of entries that the file has then.
+
+    Raises:
+        CheckpointError: E509 if the file cannot be written
+    """
+    if since >= len(log):
+        return since
+    try:
+        with path.open("ab") as file:
+            file.write(log.lines(since))
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        raise CheckpointError(
+            "E509", "the device log cannot be written", where=path.name, fix="free some space"
+        ) from error
+    return len(log)
+
+
+def extract_facts(entries: Iterable[DeviceLogEntry]) -> list[DeviceFact]:
+    """Return the facts of `entries`."""
+    return [entry.fact for entry in entries]
+
+
+def _build_entry_body(number: int, fact: DeviceFact, previous: str) -> dict[str, Any]:
+    return {
+        "n": number,
+        "t": fact.t,
+        "kind": fact.kind,
+        "source": fact.source,
+        "data": fact.data,
+        "previous": previous,
+    }
+
+
+def _encode_canonical_json(body: Mapping[str, Any]) -> bytes:
+    """Encode with sorted keys and without spaces, so that equal entries have equal bytes."""
+    if not math.isfinite(body["t"]):
+        raise ValueError("t is not finite")
+    return json.dumps(
+        body, sort_keys=True, separators=(",", ":"), allow_nan=False, ensure_ascii=True
+    ).encode()
+
+
+def _hash_entry_body(body: bytes) -> str:
+    """Hash an entry; `body` has the hash of the previous entry, so this covers all before it."""
+    return hashlib.sha256(body).hexdigest()
+
+
+def _make_log_error(number: int, where: str, problem: str) -> CheckpointError:
+    return CheckpointError(
+        "E502",
+        f"entry {number} of the device log {problem}",
+        where=where,
+        fix="restore the file from a backup; the entries before this one are valid",
+    )

@@ -1,0 +1,83 @@
+"""Checks of the scripted attacks against the rest of a scenario."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from p2pftl.attacks.interfaces import list_liars, list_triggers
+from p2pftl.data.sources.domains import Domains
+from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.registry import get_policy_name
+from p2pftl.scenario.parsing.yaml_text import KeyPath
+from p2pftl.scenario.schema import Scenario
+from p2pftl.tasks.interfaces import join_names
+from p2pftl.world.topology import CLOUD
+
+Mistake = tuple[str, KeyPath, str, str]
+"""Code of the error, path of the key, what is wrong, and how to fix it."""
+
+
+def find_attack_mistakes(scenario: Scenario, twins: Sequence[str]) -> Iterator[Mistake]:
+    """Yield what is wrong with the attacks of a scenario whose topology has `twins`."""
+    has_classes = "data.permuted_labels" not in scenario.task.unsupported and not isinstance(
+        scenario.data.source, Domains
+    )
+    participants = (*twins, CLOUD) if scenario.cloud else twins
+    for index, scripted in enumerate(scenario.attacks):
+        path = ("attacks", index)
+        for place, name in enumerate(scripted.twins):
+            if name not in twins:
+                problem = f"the topology has no twin {name}"
+                yield "E120", (*path, "twins", place), problem, suggest_name(name, twins)
+            elif name in scripted.twins[:place]:
+                yield "E120", (*path, "twins", place), f"{name} is there twice", "name it once"
+        victim = getattr(scripted.attack, "victim", None)
+        if victim is not None and (victim not in participants or victim in scripted.twins):
+            others = [name for name in participants if name not in scripted.twins]
+            problem = "must be another participant of the run"
+            yield "E120", (*path, "victim"), problem, suggest_name(victim, others)
+        if scripted.attack.needs_classes and not has_classes:
+            name = get_policy_name(scripted.attack)
+            problem = f"{name} needs images with a class, the same classes for all twins"
+            yield "E161", (*path, "use"), problem, "use an attack on the model, such as sign_flip"
+    if scenario.attacks and list_liars(scenario.attacks) >= set(twins):
+        yield "E162", ("attacks",), "all twins lie", "leave at least one twin honest"
+    if len(set(list_triggers(scenario.attacks))) > 1:
+        problem = "there are different backdoors, and a run measures the success of one"
+        yield "E163", ("attacks",), problem, "give them the same settings, or make several runs"
+
+
+def check_backdoor_target(scenario: Scenario, classes: Sequence[str]) -> None:
+    """Check that a backdoor aims at one of the `classes` of the data.
+
+    Raises:
+        ScenarioError: E161 if it does not
+    """
+    for trigger in list_triggers(scenario.attacks):
+        if (target := getattr(trigger, "target", 0)) >= len(classes):
+            allowed = ", ".join(f"{number} ({name})" for number, name in enumerate(classes))
+            problem = f"attacks: target = {target}: the data have no such class"
+            raise ScenarioError("E161", problem, fix=f"allowed: {allowed}")
+
+
+def describe_attacks(scenario: Scenario) -> dict[str, Any]:
+    """Return the facts of a plan about attacks, none if there are no attacks.
+
+    `attacks` has the names of each liar's attacks, `attack_script` a sentence for each attack.
+    """
+    names: dict[str, dict[str, None]] = {twin: {} for twin in sorted(list_liars(scenario.attacks))}
+    script = []
+    for scripted in scenario.attacks:
+        name = get_policy_name(scripted.attack)
+        for twin in scripted.twins:
+            names[twin][name] = None
+        settings = ", ".join(f"{key} {value}" for key, value in vars(scripted.attack).items())
+        script.append(
+            f"{join_names(scripted.twins)} {'lie' if len(scripted.twins) > 1 else 'lies'} by {name}"
+            + (f" ({settings})" if settings else "")
+            + (f" from {scripted.at:g} s" if scripted.at else "")
+            + (f" until {scripted.until:g} s" if scripted.until else "")
+        )
+    attacks = {twin: list(used) for twin, used in names.items()}
+    return {"attacks": attacks, "attack_script": script} if script else {}

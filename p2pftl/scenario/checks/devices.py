@@ -1,0 +1,154 @@
+"""Checks and facts about the simulated scanners of a plan and the faults that they get."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from p2pftl.data.cohort import Catalogue, DataSource
+from p2pftl.data.scanner import Scanner
+from p2pftl.errors import DataError, P2pftlError, ScenarioError, suggest_name
+from p2pftl.registry import get_policy_name
+from p2pftl.scanner.simulator.faults import (
+    ScheduledFault,
+    affects_images,
+    find_rescan_reason,
+    validate_faults,
+)
+from p2pftl.scenario.schema import DeviceSection, Scenario
+from p2pftl.world.incidents import DeviceFault, Incident
+from p2pftl.world.world import World
+
+DAY_DIGITS = 9  # so that days converted to seconds and back are the same days
+
+
+def convert_device_faults(
+    faults: Sequence[DeviceFault], device: DeviceSection
+) -> tuple[ScheduledFault, ...]:
+    """Convert the faults of a device from virtual seconds to device days.
+
+    Raises:
+        ScenarioError: E109, E110, E118 or E126 if a device cannot have such a fault
+    """
+    return tuple(
+        ScheduledFault(
+            fault.kind,
+            _convert_to_device_day(fault.start, device),
+            _convert_to_device_day(fault.stop, device),
+            fault.params,
+        )
+        for fault in faults
+    )
+
+
+def check_devices(
+    scenario: Scenario,
+    incidents: Sequence[Incident],
+    catalogue: Catalogue,
+    scanners: Mapping[str, Scanner],
+) -> None:
+    """Check that scanners can have the faults of the incidents, and that studies can show them.
+
+    Args:
+        scenario: the scenario
+        incidents: its incidents, with times in virtual seconds
+        catalogue: all studies
+        scanners: scanner of each twin
+
+    Raises:
+        DataError: E336 if a fault changes Hounsfield units, but the images have none
+        ScenarioError: E118 if a fault exceeds the range of the simulation or names an unknown
+            class; E128 if existing images cannot be changed in this way
+    """
+    faults_by_twin: dict[str, list[DeviceFault]] = {}
+    for index, incident in enumerate(incidents):
+        where = f"incidents[{index}]"
+        for fault in (effect for effect in incident.effects() if isinstance(effect, DeviceFault)):
+            _check_studies(scenario, fault, catalogue, where)
+            faults = faults_by_twin.setdefault(fault.twin, [])
+            faults.append(fault)
+            if scenario.device is None:
+                continue
+            try:
+                _check_faults(scenario.device, scanners[fault.twin], faults)
+            except P2pftlError as error:
+                raise type(error)(
+                    error.code, f"{incident.kind}: {error.problem}", where=where, fix=error.fix
+                ) from None
+
+
+def _check_faults(device: DeviceSection, scanner: Scanner, faults: Sequence[DeviceFault]) -> None:
+    protocol = device.build_simulation_config(scanner).protocol
+    validate_faults(scanner, protocol, convert_device_faults(faults, device))
+
+
+def list_invisible_faults(scenario: Scenario, world: World, catalogue: Catalogue) -> list[str]:
+    """Return a note for each fault of a scanner that no image will show."""
+    if scenario.arrivals is None:
+        return [
+            f"no image shows the {fault.kind} of {fault.twin}: without `arrivals` no study is"
+            " acquired after it"
+            for name in world.topology.names
+            for fault in world.device_faults(name)
+            if affects_images(fault.kind, fault.params)
+        ]
+    if scenario.device is not None and catalogue.unit != "HU":
+        return ["these images have no CT numbers: changes of a scanner are seen only in phantoms"]
+    return []
+
+
+def describe_devices(
+    device: DeviceSection, scanners: Mapping[str, Scanner]
+) -> dict[str, dict[str, Any]]:
+    """Return the facts that a plan shows about the device of each twin. Imports torch."""
+    return {name: _describe_device(device, scanner) for name, scanner in scanners.items()}
+
+
+def _describe_device(device: DeviceSection, scanner: Scanner) -> dict[str, Any]:
+    from p2pftl.scanner.simulator.device import adapt_qa_policy  # imports torch
+
+    config = device.build_simulation_config(scanner)
+    policy = adapt_qa_policy(config.policy, config.protocol)
+    return {
+        "day_s": config.day_s,
+        "history": config.history,
+        "measure": config.measure,
+        "protocol": {k: v for k, v in asdict(config.protocol).items() if k != "mtf" or v},
+        "limits": asdict(policy.limits),
+        "charts": asdict(policy.charts),
+    }
+
+
+def _convert_to_device_day(t: float, device: DeviceSection) -> float:
+    return round(t / device.day_s, DAY_DIGITS) + device.history
+
+
+def _check_studies(
+    scenario: Scenario, fault: DeviceFault, catalogue: Catalogue, where: str
+) -> None:
+    source = scenario.data.source
+    if affects_images(fault.kind, fault.params) and catalogue.unit != "HU":
+        problem = (
+            f"{fault.kind} changes Hounsfield units, but the {get_policy_name(source)} data are"
+            " grey values"
+        )
+        raise DataError("E336", problem, where=where, fix="remove it, or use phantom or dicom data")
+    if (
+        scenario.arrivals is not None
+        and (change := find_rescan_reason(fault.kind, fault.params))
+        and type(source).load_anatomy is DataSource.load_anatomy
+    ):
+        problem = f"{fault.kind}: existing images cannot be given {change}"
+        raise ScenarioError(
+            "E128", problem, where=where, fix="use phantom data, or leave `arrivals` out"
+        )
+    for name in fault.params.get("labels", {}):
+        known = name in catalogue.classes or (
+            name.isdecimal() and int(name) < len(catalogue.classes)
+        )
+        if not known:
+            fix = suggest_name(name, catalogue.classes)
+            raise ScenarioError(
+                "E118", f"{fault.kind}: there is no class {name[:64]!a}", where=where, fix=fix
+            )

@@ -1,0 +1,207 @@
+"""How many liars the merging of a scenario stands, and whether its attacks stay within that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from typing import Any
+
+import networkx as nx
+
+from p2pftl.attacks.interfaces import list_liars
+from p2pftl.attacks.protocol import FalseRound, Silence
+from p2pftl.registry import get_policy_name
+from p2pftl.results.formatting import format_count
+from p2pftl.scenario.checks.attacks import Mistake
+from p2pftl.scenario.schema import Scenario
+from p2pftl.strategies.knowledge.policies import has_extra_parameters
+from p2pftl.strategies.pace import Synchronous
+from p2pftl.strategies.partners import NoPartners
+from p2pftl.strategies.robust import RobustAggregator
+from p2pftl.strategies.server.robust import RobustCloud
+from p2pftl.tasks.interfaces import join_names
+from p2pftl.world.topology import CLOUD, Topology
+
+CHECKED_ROUNDS = 16
+Senders = Mapping[str, Set[str]]
+"""The twins whose updates each twin receives in one round."""
+
+
+def find_rule_mistakes(scenario: Scenario, topology: Topology) -> Iterator[Mistake]:
+    """Yield E130 for a robust rule that could never merge, E128 for one that does not fit."""
+    rule, cloud_rule = _get_gossip_rule(scenario), _get_cloud_rule(scenario)
+    if rule:
+        rounds = _list_senders(scenario, topology)
+        most = {name: max(len(senders[name]) for senders in rounds) for name in topology.names}
+        needed = rule.count_needed_neighbours(rule.liars)
+        if too_few := [name for name, count in most.items() if count < needed]:
+            fewest = min(most.values())
+            problem = f"{_describe_shortage(rule, fewest, 0)} ({join_names(too_few)})"
+            fix = f"give every twin {needed} neighbours or more, or use fewer `liars`"
+            yield "E130", ("aggregator",), problem, fix
+    others = len(topology.names) - 1
+    if cloud_rule and others < (needed := cloud_rule.count_needed_neighbours(cloud_rule.liars)):
+        fix = f"use {needed + 1} twins or more, or fewer `liars`"
+        yield "E130", ("cloud",), _describe_shortage(cloud_rule, others, 1), fix
+    name = get_policy_name(scenario.knowledge)
+    if (rule or cloud_rule) and has_extra_parameters(scenario.knowledge) and name != "proxy":
+        problem = f"{name} needs the mean of what twins send, and a robust rule gives none"
+        yield "E128", ("knowledge",), problem, "leave it out, or merge by a mean"
+
+
+def describe_robustness(scenario: Scenario, topology: Topology) -> dict[str, Any]:
+    """Return the fact `robustness` of a plan, none without attacks and robust rules.
+
+    It has the sentences `stands`, what the rules stand, and `warnings`, where that is too little.
+    """
+    rule, cloud_rule = _get_gossip_rule(scenario), _get_cloud_rule(scenario)
+    if not (rule or cloud_rule or scenario.attacks):
+        return {}
+    rounds, twins = _list_senders(scenario, topology), topology.names
+    stands, warnings = [], [*_warn_of_liars(scenario, rounds), *_warn_of_cut(scenario, rounds)]
+    if rule:
+        fewest = {name: min(len(senders[name]) for senders in rounds) for name in twins}
+        for count in sorted(set(fewest.values())):
+            names = [name for name in twins if fewest[name] == count]
+            who = "every twin" if len(names) == len(twins) else join_names(names)
+            stands.append(f"{_describe_tolerance(rule, count, 0)} ({who})")
+        warnings += _warn_of_absences(scenario, rule, rounds)
+        if scenario.knowledge:
+            warnings.append("E164 `knowledge` learns from received models that the rule leaves out")
+    if cloud_rule:
+        stands.append(f"{_describe_tolerance(cloud_rule, len(twins) - 1, 1)} (cloud)")
+    warnings += _warn_of_cloud(scenario, len(twins))
+    warnings += _warn_of_false_rounds(scenario)
+    return {"robustness": {"stands": stands, "warnings": warnings}}
+
+
+def _get_gossip_rule(scenario: Scenario) -> RobustAggregator | None:
+    rule, gossips = scenario.aggregator, not isinstance(scenario.partners, NoPartners)
+    return rule if gossips and not scenario.pooled and isinstance(rule, RobustAggregator) else None
+
+
+def _get_cloud_rule(scenario: Scenario) -> RobustAggregator | None:
+    coordinator: object = scenario.cloud and scenario.cloud.coordinator
+    rule = coordinator.rule if isinstance(coordinator, RobustCloud) else None
+    return rule if isinstance(rule, RobustAggregator) else None
+
+
+def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
+    """Return who receives from whom in each of the first rounds, as `find_round_partners` does."""
+    partners, names = scenario.partners, topology.names
+    both_ways = scenario.pace.lockstep and not (partners.directed or topology.directed)
+    rounds: list[Senders] = []
+    for round in range(min(scenario.rounds, CHECKED_ROUNDS)):
+        senders: dict[str, set[str]] = {name: set() for name in names}
+        for name in names:
+            neighbours = topology.neighbours(name, round)
+            for peer in partners.choose(name, neighbours, names, round, scenario.seed):
+                senders[peer].add(name)
+                if both_ways:
+                    senders[name].add(peer)
+        rounds.append(senders)
+    return rounds
+
+
+def _list_lying_together(scenario: Scenario, *, silent: bool) -> list[frozenset[str]]:
+    """Return the twins that are silent, or else that lie, at the start of each such attack."""
+    attacks = [item for item in scenario.attacks if isinstance(item.attack, Silence) == silent]
+    return [list_liars(item for item in attacks if item.is_active(first.at)) for first in attacks]
+
+
+def _describe_inputs(neighbours: int, uploads: int) -> str:
+    """Say "5 neighbours", or with `uploads` 1 "6 uploads": the cloud has no model of its own."""
+    return format_count(neighbours + uploads, "upload" if uploads else "neighbour")
+
+
+def _describe_tolerance(rule: object, neighbours: int, uploads: int) -> str:
+    liars = _count_tolerated(rule, neighbours)
+    count = format_count(liars, "liar") if liars else "no liar"
+    return f"{get_policy_name(rule)} stands {count} of {_describe_inputs(neighbours, uploads)}"
+
+
+def _describe_shortage(rule: RobustAggregator, neighbours: int, uploads: int) -> str:
+    if rule.count_possible_liars(neighbours) < 0:
+        return f"{get_policy_name(rule)} does not work with {_describe_inputs(neighbours, uploads)}"
+    return f"{_describe_tolerance(rule, neighbours, uploads)}, not {rule.liars}"
+
+
+def _count_tolerated(rule: object, neighbours: int) -> int:
+    return rule.count_tolerated_liars(neighbours) if isinstance(rule, RobustAggregator) else 0
+
+
+def _warn_of_liars(scenario: Scenario, rounds: Iterable[Senders]) -> Iterator[str]:
+    """Yield a warning for the honest twins that hear more liars than their aggregator stands."""
+    rule, all_liars = scenario.aggregator, list_liars(scenario.attacks)
+    groups = _list_lying_together(scenario, silent=False)
+    worst: dict[str, tuple[int, int]] = {}  # liars, neighbours
+    for senders in rounds:
+        for name in senders.keys() - all_liars:
+            count = max((len(senders[name] & group) for group in groups), default=0)
+            if count > _count_tolerated(rule, len(senders[name])):
+                worst[name] = max(worst.get(name, (0, 0)), (count, len(senders[name])))
+    for count, neighbours in sorted(set(worst.values()), reverse=True):
+        names = sorted(name for name in worst if worst[name] == (count, neighbours))
+        claim = f"{_describe_tolerance(rule, neighbours, 0)}, not {count}"
+        if not isinstance(rule, RobustAggregator):
+            heard = f"{count} of {_describe_inputs(neighbours, 0)}"
+            there = f"there {'is' if count == 1 else 'are'} {heard}"
+            claim = f"{get_policy_name(rule)} is not known to stand liars, and {there}"
+        yield f"E164 {claim}: the attacks may ruin {join_names(names)}"
+
+
+def _warn_of_absences(
+    scenario: Scenario, rule: RobustAggregator, rounds: Sequence[Senders]
+) -> Iterator[str]:
+    needed = rule.count_needed_neighbours(rule.liars)
+    names = {
+        name
+        for silent in _list_lying_together(scenario, silent=True) or [frozenset()]
+        for senders in rounds
+        for name in senders.keys() - silent
+        if len(senders[name] - silent) < needed
+    }
+    if names:
+        yield (
+            f"E164 {get_policy_name(rule)} needs {format_count(needed, 'update')}, and merges"
+            f" nothing in rounds with fewer: {join_names(sorted(names))}"
+        )
+
+
+def _warn_of_cloud(scenario: Scenario, twins: int) -> Iterator[str]:
+    if scenario.cloud is None:
+        return
+    rule = _get_cloud_rule(scenario)
+    liars = max(map(len, _list_lying_together(scenario, silent=False)), default=0)
+    if rule and liars > rule.count_tolerated_liars(twins - 1):
+        claim = _describe_tolerance(rule, twins - 1, 1)
+        yield f"E164 the cloud's {claim}, not {liars}: the attacks may ruin every twin"
+    elif not rule and (liars or _get_gossip_rule(scenario)):
+        yield (
+            f"E164 the cloud's {get_policy_name(scenario.cloud.coordinator)} is not known to stand"
+            " liars, and its answer replaces every model: use cloud: robust"
+        )
+
+
+def _warn_of_false_rounds(scenario: Scenario) -> Iterator[str]:
+    liars = list_liars(item for item in scenario.attacks if isinstance(item.attack, FalseRound))
+    if isinstance(scenario.pace, Synchronous) and len(liars) > scenario.pace.witnesses:
+        yield (
+            f"E164 {len(liars)} twins claim a false round, and can make others skip theirs: set"
+            f" pace.witnesses to {len(liars)}"
+        )
+
+
+def _warn_of_cut(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]:
+    """Yield a warning if some honest twins reach each other only through liars."""
+    graph: nx.Graph[str] = nx.Graph()
+    for senders in rounds:
+        graph.add_nodes_from(senders)
+        graph.add_edges_from((name, peer) for name in senders for peer in senders[name])
+    if scenario.cloud:
+        graph.add_edges_from((CLOUD, name) for name in rounds[0])
+    before = nx.number_connected_components(graph)
+    graph.remove_nodes_from(list_liars(scenario.attacks))
+    parts = sorted(sorted(part) for part in nx.connected_components(graph))
+    if len(parts) > before:
+        listed = " | ".join(join_names(part) for part in parts[:5]) + " | ..." * (len(parts) > 5)
+        yield f"E210 the liars cut the honest twins into {len(parts)} groups: {listed}"

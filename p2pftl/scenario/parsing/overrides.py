@@ -1,0 +1,200 @@
+"""Change the values of a scenario file from the command line (`--set`) or by a variant.
+
+The place of a changed value, for error messages, is the option or the variant that changed it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from p2pftl.errors import ScenarioError
+from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, parse_yaml
+
+
+def apply_overrides(document: Document, overrides: Sequence[str]) -> Document:
+    """Apply changes such as "fit.lr=0.1" in order.
+
+    The value is YAML, with lists and mappings in flow style. Entries of a list are numbered from 0:
+    "incidents.0.at=5".
+
+    Raises:
+        ScenarioError: E105 if it is not KEY=VALUE, E109 if there is no such key, and the errors of
+            `parse_yaml`
+    """
+    for text in overrides:
+        shown = " ".join(text.split())
+        place = f"--set {shown if len(shown) <= 80 else shown[:77] + '...'}"
+        key, equals, value = text.partition("=")
+        path = tuple(key.strip().split("."))
+        if not equals or not all(path):
+            raise ScenarioError(
+                "E105", "must be KEY=VALUE", where=place, fix="for example --set fit.lr=0.01"
+            )
+        document = set_value(document, path, parse_yaml(value, "--set", fixed_place=place), place)
+    return document
+
+
+def select_overrides(overrides: Sequence[str], changes: Document) -> list[str]:
+    """Return the overrides that are not inside a section that a variant's `changes` set to null."""
+
+    def is_switched_off(text: str) -> bool:
+        value = changes.value
+        for key in text.partition("=")[0].strip().split(".")[:-1]:
+            value = value.get(key, {}) if isinstance(value, dict) else value
+        return value is None
+
+    return [text for text in overrides if not is_switched_off(text)]
+
+
+def split_variants(document: Document) -> tuple[Document, dict[str, Document]]:
+    """Return the document without its variants, and what each of them changes."""
+    variants = document.value.get("variants")
+    if not isinstance(variants, dict):
+        return document, {}
+    rest = {key: value for key, value in document.value.items() if key != "variants"}
+    base = Document(rest, {}, {})
+    changes = {name: Document(value, {}, {}) for name, value in variants.items()}
+    for path, place in document.places.items():
+        part, below = _select_part(path, base, changes)
+        part.places[below] = place
+    for path, place in document.keys.items():
+        part, below = _select_part(path, base, changes)
+        part.keys[below] = place
+    return base, changes
+
+
+def _select_part(
+    path: KeyPath, base: Document, changes: dict[str, Document]
+) -> tuple[Document, KeyPath]:
+    """Return the part of a split document that holds `path`, and the path there."""
+    if path[:1] == ("variants",) and len(path) > 1:
+        return changes[str(path[1])], path[2:]
+    return base, path
+
+
+def merge_variant(document: Document, changes: Document) -> Document:
+    """Apply the changes of a variant to the document.
+
+    Mappings are merged, other values are replaced. A mapping that names a policy (`use`) replaces
+    the whole value, so that no key of the former policy is left.
+    """
+    return _merge_value(document, changes, (), (), changes.value)
+
+
+def drop_cloud_incidents(document: Document) -> Document:
+    """Remove the incidents of the cloud if the document, a variant, has no cloud."""
+    incidents = document.value.get("incidents")
+    if not isinstance(incidents, list) or document.value.get("cloud") is not None:
+        return document
+    kept = [
+        _extract_document(document, ("incidents", index), incident)
+        for index, incident in enumerate(incidents)
+        if not _concerns_cloud(incident)
+    ]
+    place = document.place(("incidents",))
+    remaining = Document([incident.value for incident in kept], {(): place}, {})
+    for index, incident in enumerate(kept):
+        remaining.places.update({(index, *path): at for path, at in incident.places.items()})
+        remaining.keys.update({(index, *path): at for path, at in incident.keys.items()})
+    return set_value(document, ("incidents",), remaining, place)
+
+
+def _concerns_cloud(incident: Any) -> bool:
+    if not isinstance(incident, dict):
+        return False
+    link = incident.get("link")
+    return incident.get("twin") == "cloud" or (isinstance(link, list) and "cloud" in link)
+
+
+def _merge_value(
+    target: Document, source: Document, at: KeyPath, path: KeyPath, value: Any
+) -> Document:
+    """Merge `value`, which is at path `at` of `source`, into `target` at `path`."""
+    if not isinstance(value, dict) or (path and "use" in value):
+        part = _extract_document(source, at, value)
+        return set_value(target, path, part, source.place(at, key=True))
+    if path and not value:
+        return set_value(target, path, _extract_document(source, at, value), source.place(at))
+    for key, part in value.items():
+        target = _merge_value(target, source, (*at, key), (*path, key), part)
+    return target
+
+
+def _extract_document(document: Document, at: KeyPath, value: Any) -> Document:
+    """Return the part `value` at path `at` as a document of its own."""
+    return Document(value, _shift_paths(document.places, at), _shift_paths(document.keys, at))
+
+
+def _shift_paths(places: dict[KeyPath, str], at: KeyPath) -> dict[KeyPath, str]:
+    return {path[len(at) :]: place for path, place in places.items() if path[: len(at)] == at}
+
+
+def set_value(document: Document, path: KeyPath, new: Document, place: str) -> Document:
+    """Return the document with another value at `path`; missing mappings are created.
+
+    Args:
+        document: the document, which stays as it is
+        path: path of the value
+        new: the new value
+        place: what changed it, for error messages
+
+    Raises:
+        ScenarioError: E109 if a value on the path has no keys
+    """
+    path = _number_list_keys(document.value, path)
+    value = _set_nested(document.value, path, new.value, (), place)
+    places = _drop_places(document.places, path)
+    places |= {path + below: where for below, where in new.places.items()}
+    keys = _drop_places(document.keys, path)
+    keys |= {path + below: where for below, where in new.keys.items() if below}
+    keys[path] = place
+    for length in range(1, len(path)):
+        places.setdefault(path[:length], place)
+        keys.setdefault(path[:length], place)
+    return Document(value, places, keys)
+
+
+def _set_nested(value: Any, path: KeyPath, new: Any, parents: KeyPath, place: str) -> Any:
+    """Return a copy of `value`, which is at path `parents`, with `new` at `path` below it."""
+    if not path:
+        return new
+    key, rest = path[0], path[1:]
+    here = ".".join(map(str, parents))
+    if isinstance(value, list):
+        if not isinstance(key, int) or key >= len(value):
+            raise ScenarioError(
+                "E109",
+                f"{here}.{key}: {here} has {len(value)} entries",
+                where=place,
+                fix="the first entry has the number 0",
+            )
+        changed = _set_nested(value[key], rest, new, (*parents, key), place)
+        return [*value[:key], changed, *value[key + 1 :]]
+    if isinstance(value, str):
+        value = {"use": value}  # `aggregator: push_sum` is short for `aggregator: {use: push_sum}`
+    if value is not None and not isinstance(value, dict):
+        raise ScenarioError(
+            "E109", f"{here} = {value}: has no key {key}", where=place, fix=f"set {here} itself"
+        )
+    entries = value or {}
+    return {**entries, key: _set_nested(entries.get(key), rest, new, (*parents, key), place)}
+
+
+def _number_list_keys(value: Any, path: KeyPath) -> KeyPath:
+    """Convert the parts of `path` that are indices of lists from text to numbers."""
+    numbered: list[str | int] = []
+    for part in path:
+        key = int(part) if isinstance(value, list) and str(part).isdecimal() else part
+        numbered.append(key)
+        if isinstance(value, dict):
+            value = value.get(key)
+        elif isinstance(value, list) and isinstance(key, int) and key < len(value):
+            value = value[key]
+        else:
+            value = None
+    return tuple(numbered)
+
+
+def _drop_places(places: dict[KeyPath, str], path: KeyPath) -> dict[KeyPath, str]:
+    return {at: place for at, place in places.items() if at[: len(path)] != path}

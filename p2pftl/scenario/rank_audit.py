@@ -1,0 +1,118 @@
+"""The rank audit of a planned run or of a topology: who sends to whom, and what that gives away."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, replace
+from typing import Any
+
+from p2pftl.data.cohort import Shard
+from p2pftl.protocol.checkpoint import EMPTY_VECTOR
+from p2pftl.protocol.interfaces import EdgeEnd, SharedModel, WeightedUpdate
+from p2pftl.protocol.messaging import find_round_partners
+from p2pftl.protocol.secure_aggregation.pairwise import Masks
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.strategies.aggregators import WeightedMean
+from p2pftl.strategies.codecs import Dense
+from p2pftl.strategies.mixing import Metropolis
+from p2pftl.strategies.pace import Synchronous
+from p2pftl.strategies.partners import AllNeighbours
+from p2pftl.world.topology import Topology
+
+Senders = Mapping[str, tuple[str, ...]]
+
+MAX_AUDITED_ROUNDS = 64
+MAX_AUDITED_FRAMES = 20_000
+"""Number of frames after which no further round of a changing graph is audited."""
+
+
+def iterate_senders(
+    settings: ProtocolSettings, topology: Topology
+) -> Iterator[tuple[Senders, bool]]:
+    """Yield for each round with exchange the senders of each twin, and whether edges are directed.
+
+    If all rounds are alike, the senders are one object. Otherwise it ends after MAX_AUDITED_FRAMES.
+    """
+    is_static = topology.static and isinstance(settings.partners, AllNeighbours)
+    frames = 0
+    for round in range(min(settings.rounds - settings.fine_tune, MAX_AUDITED_ROUNDS)):
+        if round == 0 or not is_static:
+            if frames > MAX_AUDITED_FRAMES:
+                return
+            partners = [find_round_partners(topology, settings, n, round) for n in topology.names]
+            senders = {name: found[1] for name, found in zip(topology.names, partners, strict=True)}
+            frames += sum(map(len, senders.values()))
+        yield senders, partners[0][2]
+
+
+def describe_masks(
+    settings: ProtocolSettings, topology: Topology, shards: Mapping[str, Shard]
+) -> dict[str, Any]:
+    """Return the entry `masks` for the facts of a plan, see `audit_exchange`; empty without."""
+    if settings.masks is None:
+        return {}
+    samples = {name: len(shard.train) for name, shard in shards.items()}
+    return {"masks": audit_exchange(settings, topology, samples)}
+
+
+def audit_topology(topology: Topology, rounds: int) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Audit gossip with all neighbours and Metropolis weights, without and with masks."""
+    settings = ProtocolSettings(
+        "", 0, rounds, topology.names, WeightedMean(), Dense(), Metropolis(), Synchronous(),
+        AllNeighbours(),
+    )  # fmt: skip
+    masked = replace(settings, masks=Masks())
+    return audit_exchange(settings, topology, {}), audit_exchange(masked, topology, {})
+
+
+def audit_exchange(
+    settings: ProtocolSettings, topology: Topology, samples: Mapping[str, int]
+) -> dict[str, Any]:
+    """Audit the exchange of a run without faults, with or without masks as `settings` say.
+
+    Args:
+        settings: protocol of the run, with a linear aggregator
+        topology: its graph
+        samples: training samples of each twin; 1 where they are missing
+
+    Returns:
+        The fields of `RankAudit`, and: twins and planned_rounds, the size of the whole run; k,
+        None without masks; without_sum, the twins that get no sum in any audited round; given_up,
+        the share of all sums that masks do not allow.
+    """
+    from p2pftl.protocol.secure_aggregation.rank_audit import audit_rank  # it imports scipy
+
+    rounds: list[dict[str, dict[str, float]]] = []
+    previous = None
+    for senders, directed in iterate_senders(settings, topology):
+        is_new, previous = senders is not previous, senders
+        rounds.append(
+            _weight_senders(settings, senders, directed, samples) if is_new else rounds[-1]
+        )
+    audit = audit_rank(topology.names, rounds, masked=settings.masks is not None)
+    sums = sum(map(len, rounds)) / (len(rounds) * len(topology.names))
+    return asdict(audit) | {
+        "twins": len(topology.names),
+        "planned_rounds": settings.rounds - settings.fine_tune,
+        "k": settings.masks and settings.masks.k,
+        "without_sum": [n for n in topology.names if not any(n in weights for weights in rounds)],
+        "given_up": round(1 - sums, 4),
+    }
+
+
+def _weight_senders(
+    settings: ProtocolSettings, senders: Senders, directed: bool, samples: Mapping[str, int]
+) -> dict[str, dict[str, float]]:
+    """Return the weights of one round by receiver, without the sums that masks do not allow."""
+    model, result = SharedModel(EMPTY_VECTOR), {}
+    ends = {name: EdgeEnd(len(peers)) for name, peers in senders.items()}
+    for name, peers in senders.items():
+        updates = []
+        for peer in peers:
+            weight = settings.mixing.weight(ends[name], ends[name if directed else peer])
+            updates.append(WeightedUpdate(peer, 0, model, weight, samples.get(peer, 1), 0.0))
+        own = replace(model, samples=samples.get(name, 1))
+        weights = settings.aggregator.merge(own, updates)[1] if updates else {}
+        if not (settings.masks and settings.masks.find_problem(weights.values())):
+            result[name] = weights
+    return result

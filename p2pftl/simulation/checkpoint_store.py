@@ -1,0 +1,224 @@
+"""Saves the states of participants and checkpoints of the whole run on disk."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from p2pftl.atomic_write import make_private_folder, write_atomically
+from p2pftl.errors import CheckpointError
+from p2pftl.events import EVENT_TYPES
+from p2pftl.protocol.checkpoint import CHECKPOINT_TYPES
+from p2pftl.state_codec import check_state_file, pack_state, unpack_state
+
+PRIVATE = 0o600  # permissions: parameters can reveal training data
+GENERATION_PREFIX = "checkpoint-"
+CONTENTS_FILE = "contents.state"
+DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+
+
+@dataclass(frozen=True)
+class CheckpointStore:
+    """Keeps the last state of each participant, in one file each, for its revival after a crash.
+
+    A file is written under another name and then renamed, so that a process that is killed never
+    leaves an incomplete one.
+
+    Attributes:
+        folder: folder of the files
+        every: number of rounds from one saved state to the next; the start counts as a round
+    """
+
+    folder: Path
+    every: int = 1
+
+    def save(self, name: str, state: bytes | memoryview) -> None:
+        """Write the state of participant `name`, over its last one.
+
+        Raises:
+            CheckpointError: E509, if the file cannot be written
+        """
+        with translate_disk_errors(f"the state of {name}"):
+            make_private_folder(self.folder)
+            write_atomically(self._file(name), state, mode=PRIVATE)
+
+    def load(self, name: str) -> bytes:
+        """Return the last state of participant `name`.
+
+        Raises:
+            CheckpointError: E501, if there is none or it cannot be read
+        """
+        return _read_file(self._file(name), f"saved state of {name}")
+
+    def _file(self, name: str) -> Path:
+        return self.folder / f"{name}.state"
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """The state of a whole run at one virtual time.
+
+    Attributes:
+        folder: folder of its files
+        files: name of the file with the state of each participant
+        contents: what the run itself saved
+    """
+
+    folder: Path
+    files: Mapping[str, str]
+    contents: Mapping[str, Any]
+
+    @property
+    def paths(self) -> dict[str, Path]:
+        """File with the state of each participant."""
+        return {name: self.folder / file for name, file in self.files.items()}
+
+
+@dataclass
+class CheckpointHistory:
+    """The checkpoints of a run: the newest and the one before it, each in a folder of its own.
+
+    A checkpoint counts once its last file is on the disk, so a run that is killed while it writes
+    one continues from the one before.
+
+    Attributes:
+        folder: folder of all checkpoints
+        damaged: names of checkpoints that `load_newest` could not use
+    """
+
+    folder: Path
+    damaged: list[str] = field(default_factory=list)
+
+    def create_folder(self) -> Path:
+        """Create the folder of the next checkpoint.
+
+        Raises:
+            CheckpointError: E509, if it cannot be created
+        """
+        numbers = [int(path.name.removeprefix(GENERATION_PREFIX)) for path in self._list_folders()]
+        folder = self.folder / f"{GENERATION_PREFIX}{max(numbers, default=0) + 1:06}"
+        with translate_disk_errors("a checkpoint"):
+            make_private_folder(self.folder)
+            make_private_folder(folder)
+        return folder
+
+    def commit(self, checkpoint: Checkpoint, keep: Sequence[Path] = ()) -> None:
+        """Make a checkpoint valid whose other files are written, and remove outdated ones.
+
+        Args:
+            checkpoint: the new checkpoint
+            keep: folders of older checkpoints to keep, besides the last one
+
+        Raises:
+            CheckpointError: E509, if it cannot be written
+        """
+        content = {"files": checkpoint.files, "contents": checkpoint.contents}
+        write_state_file(checkpoint.folder / CONTENTS_FILE, pack_state(content))
+        with translate_disk_errors("a checkpoint"):
+            for folder in (checkpoint.folder, self.folder):
+                _sync_folder(folder)
+        valid = [folder for folder in self._list_folders() if (folder / CONTENTS_FILE).exists()]
+        self.keep_only([*valid[-2:], *keep])
+
+    def keep_only(self, folders: Collection[Path]) -> None:
+        """Remove all other checkpoints."""
+        for folder in self._list_folders():
+            if folder not in folders:
+                shutil.rmtree(folder, ignore_errors=True)
+
+    def discard(self, folder: Path) -> None:
+        """Remove a checkpoint that could not be completed."""
+        shutil.rmtree(folder, ignore_errors=True)
+
+    def load_newest(
+        self,
+        is_intact: Callable[[Mapping[str, Any]], bool] = lambda contents: True,
+        is_wanted: Callable[[Mapping[str, Any]], bool] = lambda contents: True,
+    ) -> Checkpoint | None:
+        """Return the newest checkpoint that is complete and undamaged, None if there is none.
+
+        Args:
+            is_intact: returns whether what `Checkpoint.contents` refers to is undamaged
+            is_wanted: returns whether a checkpoint with these contents can be used
+
+        Raises:
+            CheckpointError: E505 if another version of p2pftl wrote it
+        """
+        for folder in reversed(self._list_folders()):
+            try:
+                saved = read_state_file(folder / CONTENTS_FILE)
+                for file in set(saved["files"].values()):
+                    check_state_file(memoryview(_read_file(folder / file, "checkpoint")))
+            except CheckpointError as error:
+                if error.code == "E505":
+                    raise
+                if error.code != "E501" or (folder / CONTENTS_FILE).exists():
+                    self.damaged.append(folder.name)
+                continue
+            if not is_wanted(saved["contents"]):
+                continue
+            if is_intact(saved["contents"]):
+                return Checkpoint(folder, saved["files"], saved["contents"])
+            self.damaged.append(folder.name)
+        return None
+
+    def _list_folders(self) -> list[Path]:
+        return sorted(self.folder.glob(f"{GENERATION_PREFIX}[0-9]*"))
+
+
+def write_state_file(file: Path, pieces: Sequence[bytes | memoryview]) -> None:
+    """Write a state that `pack_state` serialized, and wait until it is on the disk.
+
+    Raises:
+        CheckpointError: E509, if the file cannot be written
+    """
+    with translate_disk_errors("a checkpoint"):
+        write_atomically(file, pieces, mode=PRIVATE, durable=True)
+
+
+def read_state_file(file: Path) -> Any:
+    """Return the content of a file that `write_state_file` wrote.
+
+    Raises:
+        CheckpointError: E501 if it cannot be read, E502 if it is damaged, E505 if it has another
+            schema
+    """
+    types = (*CHECKPOINT_TYPES, *EVENT_TYPES.values())
+    return unpack_state(_read_file(file, "checkpoint"), types)
+
+
+@contextmanager
+def translate_disk_errors(what: str) -> Iterator[None]:
+    """Raise CheckpointError E509 if `what` cannot be written within the `with` block."""
+    try:
+        yield
+    except OSError as error:
+        reason = "the disk is full" if error.errno in DISK_FULL else f"errno {error.errno}"
+        raise CheckpointError(
+            "E509",
+            f"{what} cannot be written ({reason})",
+            fix="free some space",
+        ) from error
+
+
+def _read_file(file: Path, what: str) -> bytes:
+    try:
+        return file.read_bytes()
+    except OSError as error:
+        raise CheckpointError("E501", f"no {what} (errno {error.errno})") from None
+
+
+def _sync_folder(folder: Path) -> None:
+    """Wait until the entries of a folder are on the disk, where the file system can do that."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        with suppress(OSError):
+            os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

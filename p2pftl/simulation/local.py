@@ -1,0 +1,114 @@
+"""Runs all participants in this process: for tests, debugging, notebooks, and without Ray."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from p2pftl.params import Vector
+from p2pftl.protocol.event_queue import Message, StepResult
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
+from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced, SwarmReport, T
+from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder, Worker
+
+
+class LocalSwarm:
+    """Runs one participant at a time.
+
+    Args:
+        shuffle: draws the order of steps and deliveries, as on a busy cluster; the result of the
+            run must not depend on it. None: in the order of the calls
+    """
+
+    def __init__(self, *, shuffle: np.random.Generator | None = None) -> None:
+        self.shuffle = shuffle
+        self.worker: Worker
+        self._orders: list[tuple[str, float]] = []
+        self._in_flight: list[Message] = []
+        self._lost: list[MessageDelivered] = []
+
+    def run_with_torch(self, function: Callable[[], T]) -> T:
+        return function()
+
+    def start(
+        self,
+        build_participant: ParticipantBuilder,
+        worker_groups: Sequence[Sequence[str]],
+        store: CheckpointStore,
+        checkpoint: Checkpoint | None = None,
+    ) -> list[StepResult]:
+        self.worker = Worker(build_participant, store)
+        self._orders, self._in_flight, self._lost = [], [], []
+        names = [name for group in worker_groups for name in group]
+        if checkpoint is not None:
+            return self.worker.load_checkpoint(names, checkpoint.paths)
+        return self.worker.begin(names)
+
+    def save_checkpoint(self, folder: Path) -> dict[str, str]:
+        return self.worker.save_checkpoint(folder / "worker-1.state")
+
+    def advance(self, name: str, until: float) -> None:
+        self._orders.append((name, until))
+
+    def flush(self) -> None:
+        pass
+
+    def wait_for_reports(self) -> Sequence[SwarmReport]:
+        if self._lost:
+            reports, self._lost = self._lost, []
+            return reports
+        if (
+            self.shuffle is not None
+            and self._in_flight
+            and (not self._orders or self.shuffle.random() < 0.5)
+        ):
+            return [self._deliver(int(self.shuffle.integers(len(self._in_flight))))]
+        index = 0 if self.shuffle is None else int(self.shuffle.integers(len(self._orders)))
+        name, until = self._orders.pop(index)
+        step = self.worker.advance(name, until)
+        self._in_flight.extend(step.messages)
+        headers = tuple(replace(message, head=b"", payload=None) for message in step.messages)
+        report = ParticipantAdvanced(replace(step, messages=headers))
+        if self.shuffle is not None:
+            return [report]
+        return [report, *(self._deliver(0) for _ in step.messages)]
+
+    def _deliver(self, index: int) -> MessageDelivered:
+        message = self._in_flight.pop(index)
+        alive = message.receiver in self.worker.members
+        if alive:
+            self.worker.post(message)
+        return MessageDelivered(message.receiver, message.message_id, lost=not alive)
+
+    def kill(self, name: str) -> None:
+        """Remove a participant and all frames in flight from it or to it, as if a process died."""
+        del self.worker.members[name]
+        self._orders = [order for order in self._orders if order[0] != name]
+        in_flight, self._in_flight = self._in_flight, []
+        for message in in_flight:
+            if name in (message.sender, message.receiver):
+                self._lost.append(MessageDelivered(message.receiver, message.message_id, lost=True))
+            else:
+                self._in_flight.append(message)
+
+    def revive(self, name: str, incarnation: int, at: float) -> StepResult:
+        return self.worker.revive(name, incarnation, at)
+
+    def end_after(self, names: Sequence[str], rounds: int) -> None:
+        self.worker.end_after(names, rounds)
+
+    def vector(self, name: str) -> Vector:
+        """Return the current parameters of a twin."""
+        return self.worker.vector(name)
+
+    def best_vector(self, name: str) -> Vector | None:
+        return self.worker.best_vector(name)
+
+    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+        return self.worker.query_models(name, query)
+
+    def stop(self) -> None:
+        """Do nothing: there is no process to end."""

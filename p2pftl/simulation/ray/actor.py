@@ -1,0 +1,585 @@
+"""A worker in a Ray actor.
+
+One thread runs the participants; others receive orders and frames, send frames and report to the
+driver.
+
+Calls are batched: each brings all orders, frames or news of the last BATCH_DELAY seconds. A frame
+counts as delivered as soon as it is in the actor of its receiver, even while that one fits: the
+receiver gets it before its next step, and its event queue puts all events in order.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import queue
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import psutil
+import ray
+
+from p2pftl.errors import DataError, P2pftlError
+from p2pftl.params import Vector
+from p2pftl.policy_files import locate_error
+from p2pftl.protocol.event_queue import Message, StepResult
+from p2pftl.protocol.security.keys import PrivateKeys
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
+from p2pftl.simulation.cpu_slots import CpuSlots
+from p2pftl.simulation.worker import AdvanceOrder, ModelQuery, ParticipantBuilder, Worker
+
+T = TypeVar("T")
+MessageId = tuple[str, int]
+
+BATCH_DELAY = 0.004  # seconds that news and frames wait for more of them while a step runs
+NO_ACTOR = -1  # actor number of a participant whose process has died
+SHORT_FIT_TIME = 0.1  # seconds, see `Worker`
+MAX_INLINE_BYTES = 100_000  # larger payloads go through Ray's object store
+
+
+@dataclass(frozen=True)
+class ActorFailure:
+    """An error in an actor, without the text of foreign exceptions, which may hold patient data."""
+
+    error: P2pftlError
+
+
+@dataclass(frozen=True)
+class ActorLocation:
+    """Where an actor runs.
+
+    Attributes:
+        pid: process id
+        created: creation time of the process, seconds since 1970
+        machine: see `identify_machine`
+        address: IP address of the machine
+        ray_machine: Ray's id of the machine
+    """
+
+    pid: int
+    created: float
+    machine: str
+    address: str
+    ray_machine: str
+
+
+@dataclass(frozen=True)
+class ActorStep:
+    """The result of one step, without payloads.
+
+    Attributes:
+        step: result of the step
+        actors: for each message the number of the actor that it goes to
+    """
+
+    step: StepResult
+    actors: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class ActorNews:
+    """What happened in an actor since its last news.
+
+    Attributes:
+        run: number of the start that the news belong to
+        steps: completed steps
+        received: (receiver, message id) of the frames that have arrived
+        failed: error that ends the run, None without one
+    """
+
+    run: int
+    steps: tuple[ActorStep, ...] = ()
+    received: tuple[tuple[str, MessageId], ...] = ()
+    failed: ActorFailure | None = None
+
+
+@dataclass(frozen=True)
+class ActorMoves:
+    """The actors of participants that have moved.
+
+    Attributes:
+        version: number of moves so far
+        actors: handles of the actors by number
+        actor_numbers: numbers of the actors by participant
+    """
+
+    version: int
+    actors: Mapping[int, Any]
+    actor_numbers: Mapping[str, int]
+
+
+@dataclass(frozen=True)
+class _StagedStore(CheckpointStore):
+    """Holds back saved states until the driver knows of the rounds before them.
+
+    Otherwise a revived twin could continue after a round that is missing in the events.
+
+    Attributes:
+        staged: states that are not on disk yet, by participant
+    """
+
+    staged: dict[str, bytes | memoryview] = field(default_factory=dict)
+
+    def save(self, name: str, state: bytes | memoryview) -> None:
+        self.staged[name] = state
+
+    def take(self) -> dict[str, bytes | memoryview]:
+        """Return the staged states and forget them."""
+        states = dict(self.staged)
+        self.staged.clear()
+        return states
+
+    def write(self, states: Mapping[str, bytes | memoryview]) -> None:
+        """Write states to disk.
+
+        Raises:
+            CheckpointError: E509, if a file cannot be written
+        """
+        for name, state in states.items():
+            super().save(name, state)
+
+
+@dataclass
+class _Outbox:
+    """News, frames and states that wait to be passed on.
+
+    Attributes:
+        steps: completed steps, for the next news
+        received: frames that have arrived, for the next news
+        failed: see `ActorNews`
+        outgoing: (actor number, frame) to send to other actors
+        incoming: frames for the participants here
+        refused: frames of dead senders that must not be received any more
+        states: states to save when the driver knows of `steps`
+        reported_states: states to save when the driver asks for more news: it has the last ones
+        last_received: `received` of the last news
+        since: time of the oldest entry, monotonic seconds; 0 without any
+    """
+
+    steps: list[ActorStep] = field(default_factory=list)
+    received: list[tuple[str, MessageId]] = field(default_factory=list)
+    failed: ActorFailure | None = None
+    outgoing: list[tuple[int, Message]] = field(default_factory=list)
+    incoming: list[Message] = field(default_factory=list)
+    refused: set[MessageId] = field(default_factory=set)
+    states: dict[str, bytes | memoryview] = field(default_factory=dict)
+    reported_states: dict[str, bytes | memoryview] = field(default_factory=dict)
+    last_received: tuple[tuple[str, MessageId], ...] = ()
+    since: float = 0.0
+
+
+class WorkerActor:
+    """Runs a worker in its own process.
+
+    Every method may be called at any time. Only one thread uses the worker.
+
+    Args:
+        cpu_slots: number of actors of this machine that may compute at the same time, 0 for all
+    """
+
+    def __init__(self, cpu_slots: int = 0) -> None:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        context = ray.get_runtime_context()
+        self._cpu_slots = CpuSlots(
+            Path(context.get_temp_dir()) / context.get_session_name(), cpu_slots
+        )
+        self._worker: Worker | None = None
+        self._store = _StagedStore(Path())
+        self._saving = threading.Lock()
+        self._run = 0
+        self._number = -1
+        self._version = -1
+        self._actors: dict[int, Any] = {}
+        self._actor_numbers: dict[str, int] = {}
+        self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._working = 0  # steps that are ordered and not completed
+        self._waiting = 0  # those of them that have not begun
+        self._outbox = _Outbox()
+        self._change = threading.Condition()
+        for loop in (self._run_jobs, self._send_outgoing):
+            threading.Thread(target=loop, daemon=True).start()
+
+    # ------------------------------------------------------------------ starting
+
+    def locate(self) -> ActorLocation:
+        """Return where this actor runs."""
+        context = ray.get_runtime_context()
+        address = ray.util.get_node_ip_address()  # type: ignore[no-untyped-call]
+        process = psutil.Process()
+        return ActorLocation(
+            process.pid, process.create_time(), identify_machine(), address, context.get_node_id()
+        )
+
+    def import_torch(self) -> None:
+        """Import what learning needs, before the participants are known."""
+        from p2pftl.learning.torch_setup import prepare_torch
+
+        def act() -> None:
+            with self._cpu_slots.acquire():
+                prepare_torch()
+
+        self._jobs.put(lambda: self._report_failure("torch", act))
+
+    def call(self, function: Callable[[], T]) -> T | ActorFailure:
+        """Call a function that needs torch."""
+        return self._run_in_worker(lambda: _catch_errors("a question", function))
+
+    def begin(
+        self,
+        run: int,
+        number: int,
+        build_participant: ParticipantBuilder,
+        store: CheckpointStore,
+        private_keys: Mapping[str, PrivateKeys],
+        names: Sequence[str],
+        moves: ActorMoves,
+        checkpoint: Checkpoint | None = None,
+    ) -> list[StepResult] | ActorFailure:
+        """Start participants, and return their first steps.
+
+        Args:
+            run: number of the driver's start; everything from earlier ones is dropped
+            number: number of this actor
+            build_participant: builds a participant by name
+            store: where their states are saved
+            private_keys: their keys, and no others
+            names: names of the participants
+            moves: the actors of all participants
+            checkpoint: continue from there; None: begin at virtual time 0
+        """
+
+        def act() -> list[StepResult] | ActorFailure:
+            with self._change:
+                self._run, self._number, self._outbox, self._version = run, number, _Outbox(), -1
+                self._store = staged = _StagedStore(store.folder, store.every)
+                self._worker = worker = Worker(build_participant, staged, SHORT_FIT_TIME)
+            worker.add_private_keys(private_keys)
+            self.move(moves)
+
+            def start() -> list[StepResult]:
+                if checkpoint is None:
+                    steps = worker.begin(names)
+                else:
+                    steps = worker.load_checkpoint(names, checkpoint.paths)
+                staged.write(staged.take())
+                return steps
+
+            return _catch_errors(", ".join(names), start)
+
+        return self._run_in_worker(act)
+
+    def revive(
+        self,
+        run: int,
+        number: int,
+        build_participant: ParticipantBuilder,
+        store: CheckpointStore,
+        private_keys: Mapping[str, PrivateKeys],
+        name: str,
+        incarnation: int,
+        at: float,
+    ) -> StepResult | ActorFailure:
+        """Revive a participant here, beside those that were revived here before."""
+
+        def act() -> StepResult | ActorFailure:
+            with self._change:
+                self._run, self._number = run, number
+                if self._worker is None:
+                    self._store = _StagedStore(store.folder, store.every)
+                    self._worker = Worker(build_participant, self._store, SHORT_FIT_TIME)
+                worker = self._worker
+            worker.add_private_keys(private_keys)
+            return _catch_errors(name, lambda: worker.revive(name, incarnation, at))
+
+        return self._run_in_worker(act)
+
+    def move(self, moves: ActorMoves) -> None:
+        """Update the actors of other participants."""
+        with self._change:
+            if moves.version > self._version:
+                self._version = moves.version
+                self._actors.update(moves.actors)
+                self._actor_numbers.update(moves.actor_numbers)
+
+    # ------------------------------------------------------------------ orders, frames, news
+
+    def order(self, orders: Iterable[AdvanceOrder], moves: ActorMoves | None = None) -> None:
+        """Let participants advance, one after the other."""
+        if moves is not None:
+            self.move(moves)
+        with self._change:
+            for name, until in orders:
+                self._working += 1
+                self._waiting += 1
+                self._jobs.put(lambda name=name, until=until: self._advance(name, until))  # type: ignore[misc]
+
+    def news(self, orders: Iterable[AdvanceOrder], moves: ActorMoves | None = None) -> ActorNews:
+        """Take orders, and return the next news as soon as there are any."""
+        self.order(orders, moves)
+        self.save_reported_states()
+        with self._change:
+            self._wait_for_batch(self._has_news)
+            outbox = self._outbox
+            news = ActorNews(self._run, tuple(outbox.steps), tuple(outbox.received), outbox.failed)
+            outbox.steps, outbox.received, outbox.last_received = [], [], news.received
+            outbox.reported_states |= outbox.states
+            outbox.states = {}
+            return news
+
+    def save_reported_states(self) -> None:
+        """Save the states after the rounds that the driver knows of."""
+        with self._saving:  # the caller may end the process as soon as this returns
+            with self._change:
+                store, states = self._store, self._outbox.reported_states
+                self._outbox.reported_states = {}
+            self._report_failure(", ".join(states), lambda: store.write(states))
+
+    def _has_news(self) -> bool:
+        """Return whether there is something to report now.
+
+        Received frames are not reported while steps wait to begin: the receivers are in this actor,
+        so their own steps would wait behind these.
+        """
+        outbox = self._outbox
+        return bool(outbox.steps or outbox.failed or (outbox.received and not self._waiting))
+
+    def post(self, run: int, messages: Sequence[tuple[Message, int]], *payloads: Any) -> None:
+        """Receive frames.
+
+        Args:
+            run: number of the start that they belong to
+            messages: frames without payload, each with the index of its payload
+            payloads: their payloads
+        """
+        with self._change:
+            if run != self._run:
+                return
+            for message, index in messages:
+                if message.message_id not in self._outbox.refused:
+                    self._outbox.incoming.append(replace(message, payload=payloads[index]))
+                    self._note_received(message)
+            self._change.notify_all()
+
+    def find_received(self, message_ids: Sequence[MessageId]) -> list[MessageId]:
+        """Return which frames of a dead sender have arrived; refuse the others from now on."""
+        with self._change:
+            received = {
+                message_id
+                for _, message_id in (*self._outbox.last_received, *self._outbox.received)
+            }
+            self._outbox.refused.update(set(message_ids) - received)
+            return [message_id for message_id in message_ids if message_id in received]
+
+    # The next three are called while no participant advances. They do not wait for the worker's
+    # thread, which may be computing a long fit.
+
+    def save_checkpoint(self, file: Path) -> dict[str, str] | ActorFailure:
+        """Write the complete states of all participants in this actor to `file`."""
+        worker = self._worker
+        assert worker is not None
+
+        def act() -> dict[str, str]:
+            with self._change:
+                incoming, self._outbox.incoming = self._outbox.incoming, []
+            worker.post_all(incoming)
+            self.save_reported_states()
+            return worker.save_checkpoint(file)
+
+        return _catch_errors("a checkpoint", act)
+
+    def end_after(self, names: Sequence[str], rounds: int) -> ActorFailure | None:
+        """Change the number of rounds of the twins `names`."""
+        worker = self._worker
+        assert worker is not None
+        return self._run_in_worker(
+            lambda: _catch_errors("the last round", lambda: worker.end_after(names, rounds))
+        )
+
+    def vector(self, name: str) -> Vector | ActorFailure:
+        """Return the current parameters of a twin."""
+        worker = self._worker
+        assert worker is not None
+        return _catch_errors(name, lambda: worker.vector(name))
+
+    def best_vector(self, name: str) -> Vector | ActorFailure | None:
+        """Return the parameters of a twin's best model, None if it has none."""
+        worker = self._worker
+        assert worker is not None
+        return _catch_errors(name, lambda: worker.best_vector(name))
+
+    def query_models(self, name: str, query: ModelQuery[T]) -> list[T] | ActorFailure:
+        """Return what `query` makes of a twin's task with its last model, and with its best."""
+        worker = self._worker
+        assert worker is not None
+        return self._run_in_worker(
+            lambda: _catch_errors(name, lambda: worker.query_models(name, query))
+        )
+
+    # ------------------------------------------------------------------ the worker's thread
+
+    def _run_jobs(self) -> None:
+        """Run one job after the other; while there is none, compute fits that have started."""
+        while True:
+            fitting = self._worker.next_started_fit if self._worker else ""
+            try:
+                self._jobs.get(block=not fitting)()
+            except queue.Empty:
+                self._report_failure(fitting, partial(self._fit, fitting))
+
+    def _run_in_worker(self, act: Callable[[], T]) -> T:
+        """Call `act` in the worker's thread, and return its result."""
+        results: queue.SimpleQueue[T] = queue.SimpleQueue()
+        self._jobs.put(lambda: results.put(act()))
+        return results.get()
+
+    def _advance(self, name: str, until: float) -> None:
+        worker = self._worker
+        assert worker is not None
+        with self._change:
+            self._waiting -= 1
+            if self._outbox.received and not self._waiting:
+                self._change.notify_all()
+
+        def act() -> StepResult:
+            with self._cpu_slots.acquire():
+                with self._change:
+                    incoming, self._outbox.incoming = self._outbox.incoming, []
+                worker.post_all(incoming)
+                step = worker.advance(name, until)
+                if step.done:  # its saved model must not be older than the news that it is done
+                    with self._change:
+                        self._outbox.reported_states |= self._store.take()
+                    self.save_reported_states()
+                return step
+
+        step = self._report_failure(name, act)
+        with self._change:
+            self._working -= 1
+            self._outbox.states |= self._store.take()
+            self._outbox.since = self._outbox.since or time.monotonic()
+            if step is not None:
+                self._dispatch_step(step)
+            self._change.notify_all()
+
+    def _fit(self, name: str) -> None:
+        assert self._worker is not None
+        with self._cpu_slots.acquire():
+            self._worker.fit(name)
+
+    def _report_failure(self, subject: str, act: Callable[[], T]) -> T | None:
+        """Call `act`, and return its result; an error is reported with the next news.
+
+        Args:
+            subject: what the error belongs to, such as the name of a twin
+            act: called without arguments
+        """
+        result = _catch_errors(subject, act)
+        if not isinstance(result, ActorFailure):
+            return result
+        with self._change:
+            self._outbox.failed = result
+            self._change.notify_all()
+        return None
+
+    def _dispatch_step(self, step: StepResult) -> None:
+        """Put the messages of a step where they go, and the step into the next news."""
+        numbers = tuple(
+            self._actor_numbers.get(message.receiver, NO_ACTOR) for message in step.messages
+        )
+        for number, message in zip(numbers, step.messages, strict=True):
+            if number == self._number:
+                self._outbox.incoming.append(message)
+                self._note_received(message)
+            elif number != NO_ACTOR:
+                self._outbox.outgoing.append((number, message))
+        headers = tuple(replace(message, head=b"", payload=None) for message in step.messages)
+        self._outbox.steps.append(ActorStep(replace(step, messages=headers), numbers))
+
+    def _note_received(self, message: Message) -> None:
+        self._outbox.since = self._outbox.since or time.monotonic()
+        self._outbox.received.append((message.receiver, message.message_id))
+
+    # ------------------------------------------------------------------ the thread that sends
+
+    def _send_outgoing(self) -> None:
+        """Send frames to other actors, all frames for one actor in one call."""
+        while True:
+            with self._change:
+                self._wait_for_batch(lambda: bool(self._outbox.outgoing))
+                outgoing, self._outbox.outgoing = self._outbox.outgoing, []
+                run, actors = self._run, dict(self._actors)
+            self._report_failure("sending frames", lambda: _send_messages(run, actors, outgoing))  # noqa: B023
+
+    def _wait_for_batch(self, is_ready: Callable[[], bool]) -> None:
+        """Wait until `is_ready`, and while steps run up to BATCH_DELAY seconds longer for more."""
+        while not is_ready():
+            self._change.wait()
+        until = (self._outbox.since or time.monotonic()) + BATCH_DELAY
+        while self._working and not self._outbox.failed and (left := until - time.monotonic()) > 0:
+            self._change.wait(left)
+        self._outbox.since = 0.0
+
+
+def _send_messages(
+    run: int, actors: Mapping[int, Any], outgoing: Sequence[tuple[int, Message]]
+) -> None:
+    """Send frames to actors; receivers of one large payload share one object of Ray's store."""
+    stored: dict[int, Any] = {}
+    for number in sorted({number for number, _ in outgoing}):
+        messages = [message for receiver, message in outgoing if receiver == number]
+        payloads = {id(message.payload): message.payload for message in messages}
+        for key, payload in payloads.items():
+            if payload is not None and payload.nbytes > MAX_INLINE_BYTES and key not in stored:
+                stored[key] = ray.put(payload)
+        indices = {key: index for index, key in enumerate(payloads)}
+        headers = [
+            (replace(message, payload=None), indices[id(message.payload)]) for message in messages
+        ]
+        actors[number].post.remote(
+            run, headers, *(stored.get(key, payload) for key, payload in payloads.items())
+        )
+
+
+def identify_machine() -> str:
+    """Return an identifier that is equal for processes that see each other's process ids.
+
+    It names a booted system, and in it a pid namespace.
+    """
+    with contextlib.suppress(OSError):
+        return (
+            f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}"
+            f" {os.readlink('/proc/self/ns/pid')}"
+        )
+    return f"{os.uname().nodename}"
+
+
+def _catch_errors(subject: str, act: Callable[[], T]) -> T | ActorFailure:
+    """Return the result of `act`, or its error.
+
+    A foreign exception becomes an error that names `subject` and the place in our code, and nothing
+    of the data.
+    """
+    try:
+        return act()
+    except P2pftlError as error:
+        return ActorFailure(error)
+    except FileNotFoundError as error:
+        return ActorFailure(
+            DataError(
+                "E301", f"{subject}: a file of its studies is not there", where=locate_error(error)
+            )
+        )
+    except Exception as error:
+        return ActorFailure(
+            P2pftlError(
+                "E700",
+                f"{subject} stopped: {type(error).__name__} at {locate_error(error)}",
+                fix="run with --executor local to debug",
+            )
+        )

@@ -1,0 +1,226 @@
+"""The actors of a swarm: starts them, places them on machines, and ends them reliably."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import ray
+from ray.exceptions import ActorUnavailableError, RayActorError, RayError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from p2pftl.simulation import processes
+from p2pftl.simulation.ray.actor import ActorLocation, WorkerActor, identify_machine
+from p2pftl.simulation.ray.cluster import RayCluster
+from p2pftl.simulation.ray.placement import DeviceChoice, WorkerPlacement, place_workers
+
+ANSWER_TIMEOUT = 60.0  # seconds for an actor to answer a short call, or to end
+ACTOR_START_TIMEOUT = 120.0  # seconds for a new process to start on a cluster that may be full
+CUSTOM_RESOURCE_SHARE = 0.001  # small, because the resource only decides where an actor runs
+
+
+@dataclass
+class ActorRecord:
+    """An actor, and what the driver knows of it.
+
+    Attributes:
+        actor: Ray's handle of the actor
+        placement: machine and GPU share that it got
+        location_ref: reference to its location, which is there once the actor has started
+        deaths: number of deaths of the actors that it replaces
+        known_version: version of the last `ActorMoves` that it got
+        location: where it runs, None until `location_ref` was read
+        frozen: whether it was ended because it was frozen
+    """
+
+    actor: Any
+    placement: WorkerPlacement
+    location_ref: Any
+    deaths: int = 0
+    known_version: int = -1
+    location: ActorLocation | None = None
+    frozen: bool = False
+
+
+class ActorRegistry:
+    """The actors of one driver by number; no number is used twice.
+
+    Args:
+        cluster: cluster on which they run
+        device: whether they use the GPUs of the cluster
+    """
+
+    def __init__(self, cluster: RayCluster, device: DeviceChoice) -> None:
+        self.cluster = cluster
+        self.device = device
+        self.actors: dict[int, ActorRecord] = {}
+        self._titles: Counter[str] = Counter()
+        self._count = 0
+
+    def __getitem__(self, number: int) -> ActorRecord:
+        return self.actors[number]
+
+    def assign_workers(
+        self, worker_groups: Sequence[Sequence[str]], previous: dict[str, int]
+    ) -> list[int]:
+        """Return the number of an actor for each worker group, and end all other actors.
+
+        Args:
+            worker_groups: names of the participants; each group shares an actor
+            previous: actor numbers of the participants so far; the actor of the first one of a
+                group is used again if it still answers
+        """
+        free = self.find_answering(self.actors)
+        numbers = []
+        placements = place_workers(worker_groups, self.cluster.machines(), self.device)
+        for group, placement in zip(worker_groups, placements, strict=True):
+            number = previous.get(group[0], -1)
+            if number not in free:
+                number = self.start_actor(group[0], placement)
+            free.discard(number)
+            numbers.append(number)
+        for number in [number for number in self.actors if number not in numbers]:
+            self.kill_actor(number)
+        return numbers
+
+    def start_actor(self, name: str, placement: WorkerPlacement, deaths: int = 0) -> int:
+        """Start an actor, and return its number.
+
+        Args:
+            name: Ray's name of the actor; a number is added from the second one on, because Ray
+                frees the name of a dead actor only later
+            placement: where it runs
+            deaths: see `ActorRecord`
+        """
+        self._titles[name] += 1
+        title = name if self._titles[name] == 1 else f"{name}.{self._titles[name]}"
+        options: dict[str, Any] = {
+            "name": title,
+            "num_cpus": 0,
+            "max_restarts": 0,
+            "max_task_retries": 0,
+            "max_concurrency": 4,
+            "scheduling_strategy": NodeAffinitySchedulingStrategy(placement.machine, soft=False),
+        }
+        if placement.gpu_share:
+            options["num_gpus"] = placement.gpu_share
+        if placement.custom_resource:
+            options |= {
+                "resources": {placement.custom_resource: CUSTOM_RESOURCE_SHARE},
+                "scheduling_strategy": "DEFAULT",
+            }
+        self._count += 1
+        cores = {machine.id: machine.cores for machine in self.cluster.machines()}
+        actor: Any = (
+            ray.remote(WorkerActor)
+            .options(**options)
+            .remote(round(cores.get(placement.machine, 0.0)))
+        )
+        self.actors[self._count] = ActorRecord(actor, placement, actor.locate.remote(), deaths)
+        return self._count
+
+    def restart_actor(self, names: Sequence[str], dead: ActorRecord) -> int | None:
+        """Start an actor for participants of a dead one, on the same machine if it is up.
+
+        Returns:
+            The number of the actor; None if no machine that is up has their data.
+        """
+        machines, placement = self.cluster.machines(), dead.placement
+        if placement.custom_resource:
+            if not any(placement.custom_resource in one.custom_resources for one in machines):
+                return None
+        elif placement.machine not in {one.id for one in machines}:
+            load = Counter(record.placement.machine for record in self.actors.values())
+            best = min(machines, key=lambda one: ((load[one.id] + 1) / (one.cores or 0.1), one.id))
+            free = ray.available_resources().get("GPU", 0.0)  # type: ignore[no-untyped-call]
+            gpu_share = placement.gpu_share if free >= placement.gpu_share else 0.0
+            placement = WorkerPlacement(best.id, gpu_share)
+        return self.start_actor(names[0], placement, dead.deaths + 1)
+
+    def find_answering(self, numbers: Collection[int]) -> set[int]:
+        """Return which actors answer within ANSWER_TIMEOUT, also while they fit."""
+        refs = {self.actors[number].actor.locate.remote(): number for number in numbers}
+        if not refs:
+            return set()
+        done, _ = ray.wait(list(refs), num_returns=len(refs), timeout=ANSWER_TIMEOUT)
+        return {refs[ref] for ref in done if self._record_location(refs[ref], ref)}
+
+    def locate(self, number: int, timeout: float = ANSWER_TIMEOUT) -> ActorLocation:
+        """Return where an actor runs.
+
+        Raises:
+            RayError: if it does not answer
+        """
+        record = self.actors[number]
+        if record.location is None:
+            record.location = ray.get(record.location_ref, timeout=timeout)
+        return record.location
+
+    def kill_actor(self, number: int) -> bool:
+        """End an actor, and return whether its process is gone."""
+        record = self.actors.pop(number)
+        with contextlib.suppress(Exception):
+            ray.kill(record.actor)
+        location = record.location
+        if location is None:
+            return True
+        if location.machine == identify_machine():
+            if not _wait_for_exit(location):
+                return False
+            if location.ray_machine == ray.get_runtime_context().get_node_id():
+                return True
+        return _wait_for_actor_death(record.actor)
+
+    def describe_loss(self, record: ActorRecord) -> str:
+        """Describe why an actor is dead."""
+        if record.frozen:
+            return "its process was frozen and gave no answer"
+        up = {machine.id for machine in self.cluster.machines()}
+        if record.location is None or record.location.ray_machine in up:
+            return "its process is gone"
+        return "its machine is gone"
+
+    def _record_location(self, number: int, ref: Any) -> bool:
+        try:
+            self.actors[number].location = ray.get(ref)
+        except RayError:
+            return False
+        return True
+
+
+def _wait_for_exit(location: ActorLocation) -> bool:
+    """Wait until an actor's process on this machine has ended, and return whether it has.
+
+    It is killed if Ray has not ended it after a second.
+    """
+    process = processes.find_process(location.pid, location.created)
+    if process is None:
+        return True
+    deadline = time.monotonic() + 1.0
+    while processes.is_process_alive(process) and time.monotonic() < deadline:
+        time.sleep(0.01)
+    processes.kill_processes([process], patience=1.0)
+    return not processes.is_process_alive(process)
+
+
+def _wait_for_actor_death(actor: Any) -> bool:
+    """Wait until Ray reports that an actor is dead, and return whether it does.
+
+    If its machine was lost, this takes some seconds.
+    """
+    deadline = time.monotonic() + ANSWER_TIMEOUT
+    while time.monotonic() < deadline:
+        try:
+            ray.get(actor.locate.remote(), timeout=1.0)
+        except ActorUnavailableError:
+            time.sleep(0.1)
+        except RayActorError:
+            return True
+        except RayError:
+            continue
+        time.sleep(0.01)
+    return False

@@ -1,0 +1,196 @@
+"""The connection to Ray: a private cluster on this machine, or an existing one by its address."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import psutil
+import ray
+
+from p2pftl.cpu_count import count_usable_cores
+from p2pftl.errors import UsageError
+from p2pftl.simulation import processes
+from p2pftl.simulation.ray.environment import (
+    RAY_ENVIRONMENT,
+    create_private_folder,
+    provide_ray_token,
+    set_environment,
+)
+from p2pftl.simulation.ray.placement import Machine
+from p2pftl.simulation.reaper import start_reaper
+
+if TYPE_CHECKING:
+    from p2pftl.simulation.ray.fast_start.starter import FastStarter
+
+DASHBOARD_COMMAND = "/ray/dashboard/dashboard.py"  # part of its command line
+# Folders of all clusters that this process has started. Ray writes its log into the first one, and
+# creates it again when a later cluster ends.
+_used_folders: list[Path] = []
+BUILT_IN_RESOURCES = (
+    "CPU",
+    "GPU",
+    "memory",
+    "object_store_memory",
+    "accelerator_type",
+    "node:",
+    "bundle",
+)
+
+
+class RayCluster:
+    """A connection to Ray; it ends and removes everything that was started for it.
+
+    Attributes:
+        address: address of an existing cluster; None starts a private one on this machine
+        namespace: Ray's namespace for the names of the actors
+        fast_start: start a private cluster through Ray's internals, which is some seconds faster
+        folder: folder for the files of a private cluster
+        dashboard: URL of Ray's dashboard, "" if there is none
+    """
+
+    def __init__(self, address: str | None, namespace: str, *, fast_start: bool = False) -> None:
+        self.address = address
+        self.namespace = namespace
+        self.fast_start = fast_start
+        self.folder: Path | None = None
+        self.dashboard = ""
+        self._starter: FastStarter | None = None
+        start_reaper()  # before the next line: it outlives the cluster
+        self._other_processes = processes.find_descendants()
+        self._processes: list[psutil.Process] = []
+        self._stopping = False
+
+    def connect(self) -> None:
+        """Start a cluster or connect to one; this takes seconds.
+
+        Raises:
+            UsageError: E604 if there is no cluster at the address, or Ray does not start
+        """
+        for key, value in RAY_ENVIRONMENT.items():
+            os.environ.setdefault(key, value)
+        logging.getLogger("ray").setLevel(logging.ERROR)
+        options: dict[str, Any] = {
+            "namespace": self.namespace,
+            "log_to_driver": False,
+            "logging_level": "ERROR",
+            "configure_logging": False,
+        }
+        with self._stop_on_error():
+            self.dashboard = (
+                self._start(options)
+                if self.address is None
+                else _init_ray(address=self.address, **options)
+            )
+
+    @contextlib.contextmanager
+    def _stop_on_error(self) -> Iterator[None]:
+        """End everything that was started if the `with` block fails."""
+        try:
+            yield
+        except UsageError:
+            self.stop()
+            raise
+        except Exception as error:
+            self.stop()
+            problem = f"no Ray cluster at {self.address or 'this machine'} ({type(error).__name__})"
+            raise UsageError(
+                "E604", problem, fix="check --address, or use --executor local"
+            ) from error
+        except BaseException:  # Ctrl-C while Ray starts
+            self.stop()
+            raise
+
+    def machines(self) -> list[Machine]:
+        """Return the machines that are up."""
+        return [_parse_machine(node) for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
+
+    def stop(self) -> None:
+        """Disconnect; end a private cluster and remove its files.
+
+        If this was interrupted, a second call ends it by force.
+        """
+        by_force, self._stopping = self._stopping, True
+        try:
+            if not by_force:
+                if self._starter is not None:
+                    self._starter.close_dashboard()
+                # the dashboard would restart processes that ray.shutdown ends
+                for process in processes.find_processes_by_command(DASHBOARD_COMMAND):
+                    processes.kill_process_tree(process)
+                self._note_processes()
+                ray.shutdown()
+        finally:
+            self._note_processes()
+            processes.kill_processes(self._processes)
+            if self._starter is not None:
+                self._starter.stop()
+            for folder in _used_folders:
+                processes.remove_folder(folder)
+
+    def _start(self, options: dict[str, Any]) -> str:
+        """Start a private cluster, and return the URL of its dashboard."""
+        if self.fast_start:
+            from p2pftl.simulation.ray.fast_start.starter import FastStarter
+
+            self._starter = FastStarter()
+            self.folder, init_ray = self._starter.folder, self._starter.init_ray
+        else:
+            self.folder, init_ray = create_private_folder(), _init_ray
+        _used_folders.append(self.folder)
+        provide_ray_token()
+        with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder)):
+            dashboard = init_ray(
+                address="local",
+                include_dashboard=True,
+                num_cpus=count_usable_cores(),
+                object_store_memory=_choose_object_store_size(),
+                **options,
+            )
+        # Ray leaves its token readable for everybody
+        with contextlib.suppress(OSError, RuntimeError):
+            (Path.home() / ".ray" / "auth_token").chmod(0o600)
+        return dashboard
+
+    def _note_processes(self) -> None:
+        """Remember the processes of a private cluster: two of them may outlive it by a minute."""
+        if self.folder is not None:
+            self._processes += [
+                process
+                for process in processes.find_descendants()
+                if process not in self._other_processes
+            ]
+
+
+def _init_ray(**options: Any) -> str:
+    """Call `ray.init` with `options`; return the URL of the dashboard, "" if there is none."""
+    address = ray.init(**options).dashboard_url
+    return f"http://{address}" if address else ""
+
+
+def _parse_machine(node: dict[str, Any]) -> Machine:
+    """Return a machine from an entry of `ray.nodes`."""
+    resources = node["Resources"]
+    custom = frozenset(key for key in resources if not key.startswith(BUILT_IN_RESOURCES))
+    return Machine(node["NodeID"], resources.get("CPU", 0.0), resources.get("GPU", 0.0), custom)
+
+
+def _choose_object_store_size() -> int | None:
+    """Return a quarter of the free memory in bytes, None if that is unknown.
+
+    If the frames on their way need more, Ray writes some to the disk.
+    """
+    try:
+        shared = os.statvfs("/dev/shm")
+        available = next(
+            int(line.split()[1]) * 1024
+            for line in Path("/proc/meminfo").read_text().splitlines()
+            if line.startswith("MemAvailable")
+        )
+    except (OSError, StopIteration):
+        return None
+    return max(100_000_000, min(available, shared.f_bavail * shared.f_frsize) // 4)

@@ -1,0 +1,74 @@
+"""Environment variables, token and temporary folder of Ray's processes."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from p2pftl.errors import UsageError
+from p2pftl.simulation.reaper import start_reaper
+
+MAX_TEMPORARY_PATH = 24  # letters, so that Ray's sockets in a folder below it can be opened
+
+RAY_ENVIRONMENT = {
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
+    # 15 by default, so that any other program halves the speed of the actors
+    "RAY_worker_niceness": "0",
+    # large pages, asked for when a process starts: a training step is a tenth faster
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
+
+
+@contextmanager
+def set_environment(**changes: str) -> Iterator[None]:
+    """Let processes that are started within this block, and theirs, have these variables."""
+    before = {key: os.environ.get(key) for key in changes}
+    os.environ.update(changes)
+    try:
+        yield
+    finally:
+        for key, value in before.items():
+            if value is None:
+                del os.environ[key]
+            else:
+                os.environ[key] = value
+
+
+def create_private_folder() -> Path:
+    """Create a temporary folder that only this user can read; Ray would open its own to everybody.
+
+    It is removed if this process is killed. Paths of Ray's sockets below it must stay under 107
+    bytes, and Ray reads ASCII only, so /tmp is used where the system's temporary folder does not
+    fit.
+
+    Raises:
+        UsageError: E605, if no temporary folder fits
+    """
+    try:
+        system = tempfile.gettempdir()
+        fits = len(system) <= MAX_TEMPORARY_PATH and system.isascii()
+        folder = tempfile.mkdtemp(prefix="p2pftl-", dir=system if fits else "/tmp")
+    except OSError as error:
+        raise UsageError(
+            "E605",
+            f"Ray has no temporary folder (errno {error.errno})",
+            fix=f"set TMPDIR to a folder that can be written, with up to {MAX_TEMPORARY_PATH}"
+            " letters in its path, all of them ASCII",
+        ) from None
+    start_reaper().remove_folder(Path(folder))
+    return Path(folder)
+
+
+def provide_ray_token() -> None:
+    """Choose the token of a new cluster here if Ray cannot write one to the home folder."""
+    with suppress(OSError, RuntimeError):  # RuntimeError: this user has no home folder
+        folder = Path.home() / ".ray"
+        folder.mkdir(parents=True, exist_ok=True)
+        if os.access(folder, os.W_OK):
+            return
+    os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))

@@ -1,0 +1,573 @@
+"""Runs the participants as Ray actors, one for each worker group.
+
+Frames go directly from actor to actor. The driver gets their headers, their times, and which of
+them have arrived. Actors never wait for each other. At each actor one call waits for news and
+brings new orders, so the driver's work grows with time, not with the number of twins.
+
+Ray does not restart a dead actor, because its state would be reset without notice. The conductor
+revives its participants from their last saved states in a new actor, with a higher incarnation.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray.exceptions import ActorUnschedulableError, RayActorError, RayError, RayTaskError
+
+from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
+from p2pftl.params import Vector
+from p2pftl.protocol.event_queue import StepResult
+from p2pftl.protocol.security.keys import PrivateKeys
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
+from p2pftl.simulation.interfaces import (
+    MessageDelivered,
+    ParticipantAdvanced,
+    ParticipantsDied,
+    SwarmReport,
+    T,
+)
+from p2pftl.simulation.ray.actor import ActorFailure, ActorMoves, ActorNews, MessageId
+from p2pftl.simulation.ray.actor_pool import ACTOR_START_TIMEOUT, ANSWER_TIMEOUT, ActorRegistry
+from p2pftl.simulation.ray.cluster import RayCluster
+from p2pftl.simulation.ray.placement import DeviceChoice, split_by_data_location
+from p2pftl.simulation.ray.watchdog import ActorWatchdog
+from p2pftl.simulation.worker import (
+    AdvanceOrder,
+    ModelQuery,
+    ParticipantBuilder,
+    split_private_keys,
+)
+from p2pftl.terminal_text import format_count
+from p2pftl.world.topology import CLOUD
+
+ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a frame to arrive
+MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
+
+
+class RaySwarm:
+    """Runs the participants as Ray actors.
+
+    Args:
+        run: identifier of the run, Ray's namespace for the names of the actors
+        address: address of a Ray cluster; None starts one on this machine
+        notice: shows in one line what the run waits for
+        device: whether the actors use the GPUs of the cluster
+        fast_start: see `RayCluster`
+
+    Raises:
+        UsageError: E604 if the cluster cannot be reached
+    """
+
+    def __init__(
+        self,
+        *,
+        run: str,
+        address: str | None = None,
+        notice: Callable[[str], None] = lambda text: None,
+        device: DeviceChoice = "auto",
+        fast_start: bool = False,
+    ) -> None:
+        self.cluster = RayCluster(address, run, fast_start=fast_start)
+        self.notice = notice
+        self._actors = ActorRegistry(self.cluster, device)
+        self._actor_numbers: dict[str, int] = {}
+        self._run = 0  # number of calls of `start`
+        self._worker_arguments: tuple[Any, Any] = (None, None)  # references to builder and store
+        self._private_keys: Mapping[str, PrivateKeys] = {}
+        self._moved: list[str] = []  # participants that got another actor since the start
+        self._orders: dict[int, list[AdvanceOrder]] = {}
+        self._awaited: dict[Any, int] = {}  # reference to the next news -> actor number
+        self._reports: list[SwarmReport] = []
+        self._in_flight: dict[MessageId, str] = {}  # frame -> receiver
+        # frames that arrived before their sender reported them
+        self._delivered_early: set[MessageId] = set()
+        # dead participant -> actor for its revival, None if there is none
+        self._replacements: dict[str, int | None] = {}
+        self._unfinished: set[str] = set()  # twins with rounds to do
+        self.cluster.connect()
+        self._watchdog = ActorWatchdog(self._actors)
+
+    # ------------------------------------------------------------------ start and end
+
+    @property
+    def dashboard(self) -> str:
+        """URL of Ray's dashboard, "" if there is none."""
+        return self.cluster.dashboard
+
+    @property
+    def cores(self) -> int:
+        """Number of cores of all machines that are up."""
+        return max(1, int(sum(machine.cores for machine in self.cluster.machines())))
+
+    def process(self, name: str) -> int:
+        """Return the process id of a participant's actor on its machine."""
+        return self._actors.locate(self._actor_numbers[name]).pid
+
+    def machine(self, name: str) -> str:
+        """Return Ray's id of the machine where a participant's actor runs."""
+        return self._actors.locate(self._actor_numbers[name]).ray_machine
+
+    def start_torch_import(self, worker_groups: Sequence[Sequence[str]]) -> None:
+        """Start the actors, and let those of twins import torch while the plan is made."""
+        self._assign_actors(split_by_data_location(worker_groups, self.cluster.machines()))
+        for number in {number for name, number in self._actor_numbers.items() if name != CLOUD}:
+            self._actors[number].actor.import_torch.remote()
+
+    def run_with_torch(self, function: Callable[[], T]) -> T:
+        """Call `function` in an actor that `start_torch_import` started, if there is one."""
+        name = next((name for name in self._actor_numbers if name != CLOUD), None)
+        if name is None:
+            return function()
+        self.notice("importing torch")
+        while True:
+            number = self._actor_numbers[name]
+            try:
+                result: T = _get_actor_result(
+                    self._actors[number].actor.call.remote(function), timeout=ACTOR_TIMEOUT
+                )
+            except RayError as error:
+                self._restart_actor(number, "importing torch", error)
+            else:
+                return result
+
+    def start(
+        self,
+        build_participant: ParticipantBuilder,
+        worker_groups: Sequence[Sequence[str]],
+        store: CheckpointStore,
+        checkpoint: Checkpoint | None = None,
+    ) -> list[StepResult]:
+        """Start one actor for each worker group, see `Swarm.start`.
+
+        Actors of an earlier start that still answer are used again.
+
+        Raises:
+            UsageError: E610 if an actor does not start
+        """
+        self._run += 1
+        self._orders, self._reports, self._moved = {}, [], []
+        self._in_flight, self._delivered_early, self._replacements = {}, set(), {}
+        worker_groups = split_by_data_location(worker_groups, self.cluster.machines())
+        build_participant, self._private_keys = split_private_keys(build_participant)
+        self.notice(f"starting {format_count(len(worker_groups), 'actor')}")
+        self._worker_arguments = ray.put(build_participant), ray.put(store)
+        numbers = self._assign_actors(worker_groups)
+        handles = {number: self._actors[number].actor for number in numbers}
+        moves = ray.put(ActorMoves(0, handles, dict(self._actor_numbers)))
+
+        def begin(group: Sequence[str]) -> Any:
+            number = self._actor_numbers[group[0]]
+            self._actors[number].known_version = 0
+            return self._actors[number].actor.begin.remote(
+                self._run, number, *self._list_arguments(group), list(group), moves, checkpoint
+            )
+
+        starting = {begin(group): group for group in worker_groups}
+        steps: dict[str, list[StepResult]] = {}  # by the first name of the group
+        deadline = time.monotonic() + ACTOR_TIMEOUT
+        while starting:
+            done, _ = ray.wait(
+                list(starting), num_returns=1, timeout=max(0.0, deadline - time.monotonic())
+            )
+            if not done:
+                raise UsageError(
+                    "E610",
+                    f"{len(starting)} actors did not start in {ACTOR_TIMEOUT:.0f} s",
+                    fix="raise twins_per_actor",
+                )
+            group = starting.pop(done[0])
+            number = self._actor_numbers[group[0]]
+            try:
+                steps[group[0]] = self._get_first_steps(done[0], number, group)
+            except RayActorError as error:
+                self._restart_actor(number, "reading its studies", error)
+                starting[begin(group)] = group
+            self.notice(f"{len(steps)} of {len(worker_groups)} actors have read their studies")
+        first_steps = [step for group in worker_groups for step in steps[group[0]]]
+        self._unfinished = {step.name for step in first_steps if not step.done} - {CLOUD}
+        return first_steps
+
+    def stop(self) -> None:
+        """End the actors and the cluster, and remove its temporary files.
+
+        If this was interrupted, a second call ends them by force.
+        """
+        records, self._actors.actors, self._actor_numbers = self._actors.actors, {}, {}
+        self._watchdog.stop()
+        try:
+            with contextlib.suppress(Exception):
+                for record in records.values():
+                    ray.kill(record.actor)
+        finally:
+            self.cluster.stop()
+
+    def _assign_actors(self, worker_groups: Sequence[Sequence[str]]) -> list[int]:
+        """Assign an actor to each worker group, and return their numbers."""
+        numbers = self._actors.assign_workers(worker_groups, self._actor_numbers)
+        for number in numbers:
+            self._actors[number].deaths = 0  # of an earlier start
+        # the calls for news of an earlier start still wait
+        self._awaited = {ref: number for ref, number in self._awaited.items() if number in numbers}
+        self._actor_numbers = {
+            name: number
+            for group, number in zip(worker_groups, numbers, strict=True)
+            for name in group
+        }
+        return numbers
+
+    def _restart_actor(self, number: int, activity: str, error: RayError) -> None:
+        """Start an actor again that died before its first round.
+
+        Args:
+            number: number of the dead actor
+            activity: what it was doing, for the message
+            error: error of the call that it did not answer
+
+        Raises:
+            UsageError: E610 if it dies again and again, or if it is alive and gave no answer
+        """
+        names, record = self._list_names(number), self._actors[number]
+        again = isinstance(error, RayActorError) and record.deaths + 1 < MAX_START_ATTEMPTS
+        replacement = self._actors.restart_actor(names, record) if again else None
+        if replacement is None:
+            raise UsageError(
+                "E610",
+                f"the process of {', '.join(names[:4])} died while {activity}"
+                + (f", {record.deaths + 1} times" if record.deaths else ""),
+                fix="free some memory, or raise twins_per_actor",
+            ) from error
+        self.notice(f"the process of {names[0]} died while {activity}: starting it again")
+        self._forget_actor(number, [])
+        self._actors.kill_actor(number)
+        self._actor_numbers |= dict.fromkeys(names, replacement)
+        self._moved += names
+
+    def _list_arguments(self, names: Sequence[str]) -> tuple[Any, ...]:
+        """Return builder, store and private keys for the actor of the participants `names`."""
+        keys = self._private_keys
+        return *self._worker_arguments, {name: keys[name] for name in names if name in keys}
+
+    def _list_names(self, number: int) -> list[str]:
+        """Return the participants in an actor, sorted."""
+        return sorted(name for name, actor in self._actor_numbers.items() if actor == number)
+
+    def _get_first_steps(self, ref: Any, number: int, names: Sequence[str]) -> list[StepResult]:
+        """Return the first steps of the participants in an actor.
+
+        Args:
+            ref: reference to these steps
+            number: number of the actor
+            names: names of the participants
+
+        Raises:
+            RayActorError: its process died
+            UsageError: E610, it gave no answer
+            P2pftlError: the data cannot be used; if they are missing, the error names the machine
+        """
+        try:
+            address = self._actors.locate(number).address
+            steps: list[StepResult] = _get_actor_result(ref)
+        except RayActorError:
+            raise
+        except RayError as error:
+            cause = getattr(getattr(error, "cause", None), "client_exc", None)
+            if isinstance(cause, ScenarioError):  # a file of the scenario, while it was unpickled
+                problem = f"{cause.problem}, on the machine {address}"
+                raise ScenarioError(cause.code, problem, fix=cause.fix) from None
+            problem = f"the process of {', '.join(names[:4])} died while reading its studies"
+            raise UsageError(
+                "E610", problem, fix="free some memory, or raise twins_per_actor"
+            ) from error
+        except P2pftlError as error:
+            if error.code not in ("E301", "E307") or len(self.cluster.machines()) == 1:
+                raise
+            fix = (
+                "give every machine the data at the same path, or start Ray where they lie with"
+                f""" --resources '{{"{names[0]}": 1}}'"""
+            )
+            raise type(error)(
+                error.code, f"{error.problem} on the machine {address}", where=error.where, fix=fix
+            ) from None
+        return steps
+
+    # ------------------------------------------------------------------ running
+
+    def advance(self, name: str, until: float) -> None:
+        self._orders.setdefault(self._actor_numbers[name], []).append((name, until))
+
+    def flush(self) -> None:
+        self._send_orders()
+
+    def wait_for_reports(self) -> Sequence[SwarmReport]:
+        self._send_orders()
+        idle_since = time.monotonic()
+        while not self._reports:
+            done, _ = ray.wait(list(self._awaited), num_returns=1, timeout=1.0)
+            if done and len(self._awaited) > 1:
+                done, _ = ray.wait(list(self._awaited), num_returns=len(self._awaited), timeout=0)
+            for ref in done:
+                self._handle_news(ref)
+            if not done and time.monotonic() - idle_since > ACTOR_TIMEOUT:
+                self._find_lost_messages(set(self._in_flight))  # unless just a fit takes long
+                idle_since = time.monotonic()
+            if not self._reports:  # otherwise the next orders will follow from these reports
+                self._send_orders()
+        reports, self._reports = self._reports, []
+        return reports
+
+    def _send_orders(self) -> None:
+        """Send the collected orders, with a call for news to each actor that has none waiting."""
+        awaited = set(self._awaited.values())
+        for number in set(self._actor_numbers.values()):
+            orders, actor = self._orders.pop(number, None), self._actors[number].actor
+            if number not in awaited:
+                ref = actor.news.remote(orders or (), self._collect_moves(number))
+                self._awaited[ref] = number
+            elif orders:
+                actor.order.remote(orders, self._collect_moves(number))
+
+    def _collect_moves(self, number: int) -> ActorMoves | None:
+        """Return the moves that an actor does not know yet, None if there are none."""
+        record, version = self._actors[number], len(self._moved)
+        if record.known_version == version:
+            return None
+        numbers = dict(self._actor_numbers)
+        if record.known_version >= 0:
+            moved = self._moved[record.known_version :]
+            numbers = {name: numbers[name] for name in moved if name in numbers}
+        record.known_version = version
+        handles = {number: self._actors[number].actor for number in numbers.values()}
+        return ActorMoves(version, handles, numbers)
+
+    def _handle_news(self, ref: Any) -> None:
+        number = self._awaited.pop(ref)
+        try:
+            news: ActorNews = ray.get(ref)
+        except RayTaskError as error:
+            raise P2pftlError(
+                "E700",
+                f"an actor stopped: {type(error.cause).__name__}",
+                fix="run with --executor local to debug",
+            ) from None
+        except RayError:
+            self._handle_dead_actor(number)
+            return
+        if news.failed is not None:
+            raise news.failed.error
+        if news.run != self._run:
+            return
+        for result in news.steps:
+            self._reports.append(ParticipantAdvanced(result.step))
+            if result.step.done:
+                self._unfinished.discard(result.step.name)
+            for message, actor in zip(result.step.messages, result.actors, strict=True):
+                receiver, message_id = message.receiver, message.message_id
+                if message_id in self._delivered_early:
+                    self._delivered_early.remove(message_id)
+                    self._reports.append(MessageDelivered(receiver, message_id))
+                elif self._actor_numbers.get(receiver) != actor:  # it was sent to a dead process
+                    self._reports.append(MessageDelivered(receiver, message_id, lost=True))
+                else:
+                    self._in_flight[message_id] = receiver
+        for receiver, message_id in news.received:
+            if self._in_flight.pop(message_id, None) is None:
+                self._delivered_early.add(message_id)
+            else:
+                self._reports.append(MessageDelivered(receiver, message_id))
+
+    def save_checkpoint(self, folder: Path) -> dict[str, str]:
+        numbers = sorted(set(self._actor_numbers.values()))
+        refs = [
+            self._actors[number].actor.save_checkpoint.remote(folder / f"worker-{count}.state")
+            for count, number in enumerate(numbers, 1)
+        ]
+        files: dict[str, str] = {}
+        with _translate_death():
+            for ref in refs:
+                files |= _get_actor_result(ref, timeout=ACTOR_TIMEOUT)
+        return files
+
+    def end_after(self, names: Sequence[str], rounds: int) -> None:
+        groups: dict[int, list[str]] = {}
+        for name in names:
+            groups.setdefault(self._actor_numbers[name], []).append(name)
+        refs = [
+            self._actors[number].actor.end_after.remote(group, rounds)
+            for number, group in groups.items()
+        ]
+        for ref in refs:
+            with contextlib.suppress(RayActorError):  # the conductor calls this after a revival
+                _get_actor_result(ref, timeout=ACTOR_TIMEOUT)
+
+    def vector(self, name: str) -> Vector:
+        """Return the current parameters of a twin.
+
+        If its process has died since all twins were done, they come from its last saved state.
+        """
+        vector: Vector = self._ask_actor_of(name, "vector")
+        return vector
+
+    def best_vector(self, name: str) -> Vector | None:
+        """Return the parameters of a twin's best model, if it has one; see `vector`."""
+        vector: Vector | None = self._ask_actor_of(name, "best_vector")
+        return vector
+
+    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+        """Call `query` in the actor of a twin, see `Swarm.query_models`."""
+        results: list[T] = self._ask_actor_of(name, "query_models", query)
+        return results
+
+    def _ask_actor_of(self, name: str, method: str, *arguments: object) -> Any:
+        """Call `method` of the twin's actor with its name, and `arguments`."""
+
+        def ask() -> Any:
+            actor = self._actors[self._actor_numbers[name]].actor
+            answer = getattr(actor, method).remote(name, *arguments)
+            return _get_actor_result(answer, timeout=ACTOR_TIMEOUT)
+
+        if self._unfinished & self._actor_numbers.keys():
+            with _translate_death():
+                return ask()
+        try:
+            return ask()
+        except RayActorError:
+            self._handle_dead_actor(self._actor_numbers[name])
+            for member in list(self._replacements):
+                self.revive(member, 0, 0.0)
+            return ask()
+
+    # ------------------------------------------------------------------ crashes and revivals
+
+    def kill(self, name: str) -> None:
+        """End the process of a participant at once, and start another one for its revival."""
+        number = self._actor_numbers.pop(name)
+        record = self._actors[number]
+        with contextlib.suppress(RayError):  # it is dead already
+            ray.get(record.actor.save_reported_states.remote(), timeout=ANSWER_TIMEOUT)
+        self._forget_actor(number, [name])
+        if not self._actors.kill_actor(number):
+            raise P2pftlError(
+                "E701",
+                f"the process of {name} does not end",
+                fix="look for a stopped process on this machine",
+            )
+        self._replacements[name] = self._actors.start_actor(name, record.placement, record.deaths)
+
+    def revive(self, name: str, incarnation: int, at: float) -> StepResult:
+        for is_last in (False, True):
+            number = self._replacements[name]
+            if number is None:
+                raise P2pftlError("E702", "no machine that is up holds its data")
+            try:
+                step = self._revive_in_actor(number, name, incarnation, at)
+            except RayError as error:
+                self._replace_actor(number)
+                # try again only if its machine was lost meanwhile
+                if is_last or not isinstance(error, ActorUnschedulableError):
+                    raise P2pftlError(
+                        "E702", f"its new process gave no answer ({type(error).__name__})"
+                    ) from error
+            else:
+                self._actor_numbers[name] = number
+                self._moved.append(name)
+                return step
+        raise AssertionError("unreachable")
+
+    def _revive_in_actor(self, number: int, name: str, incarnation: int, at: float) -> StepResult:
+        self._actors.locate(number, ACTOR_START_TIMEOUT)
+        ref = self._actors[number].actor.revive.remote(
+            self._run, number, *self._list_arguments([name]), name, incarnation, at
+        )
+        try:
+            step: StepResult = _get_actor_result(ref, timeout=ACTOR_TIMEOUT)
+        except CheckpointError as error:
+            if error.code != "E501" or len(self.cluster.machines()) == 1:
+                raise
+            problem = (
+                "its saved state is not where it lives now; --out must be a folder that all"
+                " machines share"
+            )
+            raise CheckpointError("E501", problem) from error
+        del self._replacements[name]
+        return step
+
+    def _replace_actor(self, number: int) -> None:
+        """Start another actor for the participants that were to be revived in a dead one."""
+        waiting = sorted(name for name, actor in self._replacements.items() if actor == number)
+        if waiting:
+            self._replacements |= dict.fromkeys(
+                waiting, self._actors.restart_actor(waiting, self._actors[number])
+            )
+        if number not in self._actor_numbers.values():
+            self._actors.kill_actor(number)
+
+    def _handle_dead_actor(self, number: int) -> None:
+        """Report the participants of a dead actor, and start another one for their revival.
+
+        If that one dies too, its participants are split into two actors, until each has its own.
+        """
+        names, record = self._list_names(number), self._actors[number]
+        for name in names:
+            del self._actor_numbers[name]
+        self._forget_actor(number, names)
+        self._replace_actor(number)
+        for group in [names[0::2], names[1::2]] if record.deaths else [names]:
+            if group:
+                replacement = self._actors.restart_actor(group, record)
+                self._replacements |= dict.fromkeys(group, replacement)
+        self._reports.append(ParticipantsDied(tuple(names), self._actors.describe_loss(record)))
+
+    def _forget_actor(self, number: int, names: Collection[str]) -> None:
+        """Drop everything that is expected from a dead actor.
+
+        Frames to its participants `names` are lost, and frames from them if they have not arrived.
+        """
+        self._awaited = {ref: other for ref, other in self._awaited.items() if other != number}
+        self._orders.pop(number, None)
+        self._report_lost([key for key, receiver in self._in_flight.items() if receiver in names])
+        self._find_lost_messages({key for key in self._in_flight if key[0] in names})
+        self._delivered_early = {key for key in self._delivered_early if key[0] not in names}
+
+    def _find_lost_messages(self, message_ids: Collection[MessageId]) -> None:
+        """Report those frames as lost that have not arrived at the actors of their receivers."""
+        groups: dict[int, list[MessageId]] = {}
+        for message_id in sorted(message_ids):
+            number = self._actor_numbers.get(self._in_flight[message_id], -1)
+            groups.setdefault(number, []).append(message_id)
+        for number, group in groups.items():
+            try:
+                ref = self._actors[number].actor.find_received.remote(group)
+                received = set(ray.get(ref, timeout=ANSWER_TIMEOUT))
+            except (KeyError, RayError):  # dead too, as its next news will show
+                received = set()
+            self._report_lost([key for key in group if key not in received])
+
+    def _report_lost(self, message_ids: Iterable[MessageId]) -> None:
+        for message_id in message_ids:
+            receiver = self._in_flight.pop(message_id)
+            self._reports.append(MessageDelivered(receiver, message_id, lost=True))
+
+
+@contextlib.contextmanager
+def _translate_death() -> Iterator[None]:
+    """Raise CheckpointError E610 if an actor dies while a paused run is saved.
+
+    The run goes on: the conductor hears of the death next, and revives the participants.
+    """
+    try:
+        yield
+    except RayActorError as error:
+        raise CheckpointError("E610", "a process died while the run was saved") from error
+
+
+def _get_actor_result(ref: Any, timeout: float | None = None) -> Any:
+    """Return the result of a call, or raise the error that it returned."""
+    result = ray.get(ref, timeout=timeout)
+    if isinstance(result, ActorFailure):
+        raise result.error
+    return result

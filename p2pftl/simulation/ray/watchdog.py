@@ -1,0 +1,112 @@
+"""Ends actors that are frozen, so that their participants can be revived.
+
+A process that is stopped by a signal or swapped out keeps its connections, so Ray waits for it for
+ever.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from dataclasses import dataclass
+from typing import Any
+
+import psutil
+import ray
+
+from p2pftl.simulation import processes
+from p2pftl.simulation.ray.actor import identify_machine
+from p2pftl.simulation.ray.actor_pool import ActorRecord, ActorRegistry
+
+CHECK_INTERVAL = 2.5  # seconds
+MAX_IDLE_CHECKS = 3
+"""Number of checks in a row at which an actor of this machine neither answers nor computes."""
+MAX_SILENT_CHECKS = 24
+"""Number of checks in a row at which an actor of another machine does not answer."""
+MAX_BUSY_CHECKS = 240
+"""Number of checks in a row at which an actor of this machine does not answer, but computes.
+
+A fit may hold Python's lock for a while.
+"""
+
+
+@dataclass
+class _Probe:
+    """A call of an actor, and what its process has done since.
+
+    Attributes:
+        answer: reference to the result of the call
+        cpu_time: processor time that the process has used, in seconds
+        checks: checks without an answer
+        idle_checks: checks in a row without an answer and without processor time
+    """
+
+    answer: Any
+    cpu_time: float
+    checks: int = 0
+    idle_checks: int = 0
+
+
+class ActorWatchdog:
+    """Checks all actors of `registry` every few seconds, in a thread of its own.
+
+    Checks are counted, not seconds, so that actors are not blamed if this process was suspended.
+    """
+
+    def __init__(self, registry: ActorRegistry) -> None:
+        self._registry = registry
+        self._probes: dict[int, _Probe] = {}
+        self._machine = identify_machine()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._watch, daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop watching; this must happen before Ray is shut down."""
+        self._stopping.set()
+        self._thread.join(CHECK_INTERVAL)
+
+    def _watch(self) -> None:
+        while not self._stopping.wait(CHECK_INTERVAL):
+            actors = dict(self._registry.actors)
+            self._probes = {key: probe for key, probe in self._probes.items() if key in actors}
+            for number, record in actors.items():
+                with contextlib.suppress(Exception):  # it ended, or Ray does
+                    if self._is_frozen(number, record):
+                        record.frozen = True
+                        self._kill(record)
+
+    def _is_frozen(self, number: int, record: ActorRecord) -> bool:
+        if record.location is None:
+            if not ray.wait([record.location_ref], timeout=0)[0]:
+                return False  # it has not started yet
+            record.location = ray.get(record.location_ref)
+        probe = self._probes.get(number)
+        if probe is None or ray.wait([probe.answer], timeout=0)[0]:
+            answer = record.actor.locate.remote()
+            self._probes[number] = _Probe(answer, self._read_cpu_time(record))
+            return False
+        probe.checks += 1
+        if record.location.machine != self._machine:
+            return probe.checks >= MAX_SILENT_CHECKS
+        before, probe.cpu_time = probe.cpu_time, self._read_cpu_time(record)
+        probe.idle_checks = probe.idle_checks + 1 if probe.cpu_time == before else 0
+        return probe.idle_checks >= MAX_IDLE_CHECKS or probe.checks >= MAX_BUSY_CHECKS
+
+    def _read_cpu_time(self, record: ActorRecord) -> float:
+        """Return the processor time of an actor on this machine, 0 for others."""
+        process = self._find_process(record)
+        return sum(process.cpu_times()[:2]) if process else 0.0
+
+    def _kill(self, record: ActorRecord) -> None:
+        """Kill an actor. Ray alone does not end a stopped process."""
+        process = self._find_process(record)
+        if process is None:
+            ray.kill(record.actor)
+        else:
+            processes.kill_processes([process])
+
+    def _find_process(self, record: ActorRecord) -> psutil.Process | None:
+        if record.location is None or record.location.machine != self._machine:
+            return None
+        return processes.find_process(record.location.pid, record.location.created)

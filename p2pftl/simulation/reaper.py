@@ -1,0 +1,154 @@
+"""Cleans up after a process that was killed and could not do so itself.
+
+`start_reaper` starts a small process that waits for the end of this one. Whatever this one starts
+inherits an environment variable, by which the reaper finds it even when its parent is gone.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+
+from p2pftl.simulation import processes
+
+MARKER_VARIABLE = "P2PFTL_RUN"
+POLL_INTERVAL = 0.5  # seconds between two looks at whether the process still lives
+KILL_TIMEOUT = 8.0  # seconds after which the reaper gives up on processes that do not end
+
+
+class Reaper:
+    """The reaper of this process; it does nothing if this process ends normally."""
+
+    def __init__(self) -> None:
+        marker = f"{os.getpid()}-{os.urandom(8).hex()}"
+        # another reaper, of a process that started this one, must not find it
+        environment = {key: value for key, value in os.environ.items() if key != MARKER_VARIABLE}
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", __name__, str(os.getpid()), marker],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env=environment,
+            start_new_session=True,  # out of reach of the terminal and its Ctrl-C
+        )
+        os.environ[MARKER_VARIABLE] = marker
+        # Ray's processes write their titles over their environment unless this is set
+        os.environ["SPT_NOENV"] = "1"
+
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
+    def remove_folder(self, folder: Path) -> None:
+        """Let `folder` be removed if this process is killed."""
+        self._send("remove", str(folder))
+
+    @contextmanager
+    def run_module(self, module: str, *arguments: str) -> Iterator[None]:
+        """Let `python -m MODULE ARGUMENTS` run if this process is killed within this block.
+
+        It runs last, when no process of this one is left.
+        """
+        self._send("run", module, *arguments)
+        try:
+            yield
+        finally:
+            self._send("forget", module, *arguments)
+
+    def end(self) -> None:
+        """End the reaper without any cleaning."""
+        self._process.kill()
+        self._process.communicate()
+
+    def _send(self, *order: str) -> None:
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):  # the reaper was killed
+            self._process.stdin.write(json.dumps(order).encode() + b"\n")
+            self._process.stdin.flush()
+
+
+_reapers: list[Reaper] = []
+
+
+def start_reaper() -> Reaper:
+    """Return the reaper of this process; the first call starts it.
+
+    Only processes that are started afterwards are ended by it.
+    """
+    if not _reapers or not _reapers[-1].is_running:
+        _reapers[:] = [Reaper()]
+    return _reapers[-1]
+
+
+@atexit.register
+def _end_reaper() -> None:
+    while _reapers:
+        _reapers.pop().end()
+
+
+def main() -> None:
+    """Wait for the end of a process, then clean up; the arguments are its id and its marker."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)  # the process cleans up itself after these
+    folders, modules = [], []
+    for line in _read_until_end(int(sys.argv[1])).splitlines():
+        action, *words = json.loads(line)
+        if action == "remove":
+            folders.append(Path(words[0]))
+        elif action == "run":
+            modules.append(words)
+        else:
+            modules.remove(words)
+    _kill_marked_processes(sys.argv[2])
+    for folder in folders:
+        processes.remove_folder(folder)
+    for words in modules:
+        subprocess.run([sys.executable, "-m", *words], stdin=subprocess.DEVNULL, check=False)
+
+
+def _read_until_end(pid: int) -> bytes:
+    """Return what process `pid`, the parent of this one, has sent when it ends.
+
+    A process that was forked from it may keep the pipe open, so its end is watched as well.
+    """
+    received = b""
+    while True:
+        if select.select([0], [], [], POLL_INTERVAL)[0]:
+            received += (chunk := os.read(0, 1 << 16))
+            if not chunk:
+                return received
+        elif os.getppid() != pid:
+            return received
+
+
+def _kill_marked_processes(marker: str) -> None:
+    """Kill all processes that have `marker` in their environment, until there are none."""
+    deadline = time.monotonic() + KILL_TIMEOUT
+    while (found := _find_marked_processes(marker)) and time.monotonic() < deadline:
+        processes.kill_processes(found)
+
+
+def _find_marked_processes(marker: str) -> list[psutil.Process]:
+    found = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            if process.environ().get(MARKER_VARIABLE) == marker and processes.is_process_alive(
+                process
+            ):
+                found.append(process)
+    return found
+
+
+if __name__ == "__main__":
+    main()

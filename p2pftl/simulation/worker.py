@@ -1,0 +1,282 @@
+"""A worker: the participants that share one process, whichever executor runs it."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+from p2pftl.learning.interfaces import Task
+from p2pftl.params import Vector
+from p2pftl.protocol.event_queue import Message, Participant, QueueEventKind, StepResult
+from p2pftl.protocol.security.keys import KeyStore, PrivateKeys
+from p2pftl.protocol.twin import Twin
+from p2pftl.simulation.checkpoint_store import CheckpointStore, read_state_file, write_state_file
+from p2pftl.state_codec import pack_state
+
+ParticipantBuilder = Callable[[str], Participant]
+"""Builds a participant by name, in the process that will run it: reads its studies, builds its
+model.
+"""
+
+
+def split_private_keys(
+    build: ParticipantBuilder,
+) -> tuple[ParticipantBuilder, Mapping[str, PrivateKeys]]:
+    """Return a builder without private keys, which all processes may get, and these keys.
+
+    A builder with keys is a dataclass whose field `keys` is a `KeyStore`.
+    """
+    store: KeyStore | None = getattr(build, "keys", None)
+    if store is None:
+        return build, {}
+    return replace(cast(Any, build), keys=replace(store, private={})), store.private
+
+
+T = TypeVar("T")
+ModelQuery = Callable[[Task, Vector], T]
+"""Computes something with a twin's task and one of its models, in the process of the twin."""
+
+AdvanceOrder = tuple[str, float]
+"""Name of a participant, and the virtual time up to which it may advance."""
+
+
+class Worker:
+    """Runs participants in one process and saves their states.
+
+    A step ends when a fit begins, before the fit is computed: its end in virtual time is known
+    already, so that other participants can advance meanwhile. The next step computes it.
+
+    A state is saved after a round, as often as the checkpoint store says, and at the end.
+
+    Args:
+        build_participant: builds a participant by name
+        store: where the states are saved
+        short_fit_time: if the last fits of all members took less than this together, in seconds,
+            and the pace is synchronous, a fit is computed in the step that begins it. This takes
+            one call per round instead of two, but reports the previous round later.
+
+    Attributes:
+        members: participants by name
+    """
+
+    def __init__(
+        self,
+        build_participant: ParticipantBuilder,
+        store: CheckpointStore,
+        short_fit_time: float = 0.0,
+    ) -> None:
+        self.build_participant = build_participant
+        self.store = store
+        self.short_fit_time = short_fit_time
+        self.members: dict[str, Participant] = {}
+        self._unsaved: dict[str, int] = {}
+        # fits that are not computed yet: virtual time of their end, by participant
+        self._started_fits: dict[str, float] = {}
+        self._fit_times: dict[str, float] = {}  # seconds that the last fit of each member took
+        self._precomputed: set[str] = set()  # participants whose task holds the result already
+        self._fits_until_retry = 0  # fits to wait before trying `precompute_fits` again
+
+    def add_private_keys(self, private: Mapping[str, PrivateKeys]) -> None:
+        """Give the builder the keys of the participants that it is to build here."""
+        if private:
+            cast(Any, self.build_participant).keys.private.update(private)
+
+    def begin(self, names: Iterable[str]) -> list[StepResult]:
+        """Build the participants `names`, and return their first steps, at virtual time 0."""
+        steps = []
+        for name in names:
+            self.members[name] = self.build_participant(name)
+            steps.append(self.members[name].begin(0.0))
+            self.store.save(name, self.members[name].snapshot())
+        return steps
+
+    def save_checkpoint(self, file: Path) -> dict[str, str]:
+        """Write the complete states of all members to `file`, and return its name for each.
+
+        The state from which a member is revived is saved with it only if a crash is scripted.
+
+        Raises:
+            CheckpointError: E509, if the file cannot be written
+        """
+        content = {
+            name: {
+                "member": member.save_checkpoint(),
+                "revival": self.store.load(name) if member.world.crashes(name) else None,
+                "unsaved": self._unsaved.get(name, 0),
+            }
+            for name, member in self.members.items()
+        }
+        write_state_file(file, pack_state(content))
+        return dict.fromkeys(content, file.name)
+
+    def load_checkpoint(self, names: Iterable[str], files: Mapping[str, Path]) -> list[StepResult]:
+        """Build the participants `names` as they were, and return their steps.
+
+        Args:
+            names: names of the participants
+            files: for each participant the file that `save_checkpoint` wrote, maybe in another
+                worker
+
+        Raises:
+            CheckpointError: E501, E502, E505, if a state cannot be read or does not fit
+        """
+        names = list(names)
+        steps = {}
+        for file in dict.fromkeys(files[name] for name in names):
+            content = read_state_file(file)
+            for name in names:
+                if files[name] == file:
+                    steps[name] = self._load_member(name, content.pop(name))
+        return [steps[name] for name in names]
+
+    def _load_member(self, name: str, saved: Mapping[str, Any]) -> StepResult:
+        member = self.members[name] = self.build_participant(name)
+        step = member.load_checkpoint(saved["member"])
+        self.store.save(name, saved["revival"] or member.snapshot())
+        self._unsaved[name] = saved["unsaved"]
+        self._note_started_fit(name)
+        return step
+
+    def advance(self, name: str, until: float) -> StepResult:
+        """Advance `name` up to the virtual time `until`, or to the beginning of its next fit."""
+        if self._started_fits.get(name, math.inf) < until:
+            self.fit(name)
+        step = self._advance(name, until)
+        if step.round_done and not step.done and step.next_event_at < until:
+            step = _join_steps(step, self._advance(name, until))
+        twin = self._note_started_fit(name)
+        if (
+            twin is not None
+            and twin.settings.pace.lockstep
+            and self._started_fits[name] < until
+            and self._fit_times.get(name, math.inf) * len(self.members) < self.short_fit_time
+        ):
+            self.fit(name)
+            step = _join_steps(step, self._advance(name, until))
+        return step
+
+    def _note_started_fit(self, name: str) -> Twin | None:
+        """Note when the fit that twin `name` has started ends; return None if there is no fit."""
+        member = self.members[name]
+        if not isinstance(member, Twin) or not member.started_fit:
+            return None
+        self._started_fits[name] = member.event_queue.next_time_of(QueueEventKind.FITTED)
+        return member
+
+    @property
+    def next_started_fit(self) -> str:
+        """Participant whose fit is to be computed next: the one that ends first; "" if none."""
+        return min(
+            self._started_fits, key=lambda name: (self._started_fits[name], name), default=""
+        )
+
+    def _advance(self, name: str, until: float) -> StepResult:
+        step = self.members[name].advance(until)
+        unsaved = self._unsaved.get(name, 0) + step.round_done
+        if unsaved >= self.store.every or (unsaved and step.done):
+            self.store.save(name, self.members[name].snapshot())
+            unsaved = 0
+        self._unsaved[name] = unsaved
+        return step
+
+    def fit(self, name: str) -> None:
+        """Compute the fit that `name` has begun, together with others where that is faster."""
+        twin = self.members[name]
+        assert isinstance(twin, Twin)
+        if name in self._precomputed:
+            self._precomputed.remove(name)
+        elif getattr(twin.task, "batch_heads", False):
+            self._precompute_fits(twin)
+        del self._started_fits[name]
+        started_at = time.monotonic()
+        twin.fit()
+        self._fit_times[name] = time.monotonic() - started_at
+
+    def _precompute_fits(self, twin: Twin) -> None:
+        """Compute all fits that have begun at once, if the task of `twin` finds that worthwhile.
+
+        If it does not, wait for as many fits before asking it again.
+        """
+        self._fits_until_retry -= 1
+        if self._fits_until_retry > 0:
+            return
+        names = [name for name in self._started_fits if name not in self._precomputed]
+        members = (self.members.get(name) for name in names)
+        pending = (member.pending_fit for member in members if isinstance(member, Twin))
+        fitted = twin.task.precompute_fits(fit for fit in pending if fit is not None)  # type: ignore[attr-defined]
+        self._fits_until_retry = 0 if fitted else len(names)
+        self._precomputed |= fitted - {twin.name}
+
+    def post(self, message: Message) -> None:
+        self.members[message.receiver].post(message)
+
+    def post_all(self, messages: Iterable[Message]) -> None:
+        """Pass frames to their receivers, except to those that are not in this worker any more."""
+        for message in messages:
+            if message.receiver in self.members:
+                self.post(message)
+
+    def revive(self, name: str, incarnation: int, at: float) -> StepResult:
+        """Build `name` again from its last saved state, and return its first step.
+
+        Args:
+            name: name of the participant
+            incarnation: its new incarnation, higher than the last
+            at: virtual time at which it continues
+
+        Raises:
+            CheckpointError: E501, E502, if the state cannot be read or does not fit
+        """
+        state = self.store.load(name)
+        member = self.build_participant(name)
+        member.restore(state, incarnation)
+        self.members[name] = member
+        self._precomputed.discard(name)
+        self._started_fits.pop(name, None)
+        return member.begin(at)
+
+    def end_after(self, names: Iterable[str], rounds: int) -> None:
+        """Change the number of rounds of the twins `names`."""
+        for name in names:
+            self._get_twin(name).end_after(rounds)
+
+    def vector(self, name: str) -> Vector:
+        """Return the current parameters of a twin.
+
+        Raises:
+            KeyError: if `name` is the cloud, which has no parameters
+        """
+        return self._get_twin(name).vector
+
+    def best_vector(self, name: str) -> Vector | None:
+        """Return the parameters of a twin's best model, None if it has none."""
+        return self._get_twin(name).best_vector
+
+    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+        """Return what `query` makes of a twin's task with its last model, and with its best."""
+        twin = self._get_twin(name)
+        last, best = twin.vector, twin.best_vector
+        result = query(twin.task, last)
+        if best is None:
+            return [result]
+        return [result, result if (best == last).all() else query(twin.task, best)]
+
+    def _get_twin(self, name: str) -> Twin:
+        member = self.members[name]
+        if not isinstance(member, Twin):
+            raise KeyError(name)
+        return member
+
+
+def _join_steps(first: StepResult, second: StepResult) -> StepResult:
+    """Return two consecutive steps of a participant as one."""
+    return replace(
+        second,
+        events=first.events + second.events,
+        messages=first.messages + second.messages,
+        round_done=first.round_done or second.round_done,
+    )

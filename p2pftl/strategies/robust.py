@@ -1,0 +1,254 @@
+"""Aggregators that stand some lying neighbours (Byzantine-robust rules; ALGORITHMS.md section 9).
+
+All see the own model as one more input. None believes what a sender says of its samples or age.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Annotated, Any, ClassVar
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Gt, Interval
+
+from p2pftl.params import Vector, weighted_sum
+from p2pftl.protocol.interfaces import Aggregator, SharedModel, WeightedUpdate
+
+Numbers = npt.NDArray[np.float64]
+Combination = tuple[Vector, Numbers]
+"""The merged model [P], and the share of each input in it [n]; the shares sum to 1."""
+Iterations = Annotated[int, Interval(ge=1, le=100)]
+
+SMALLEST_DISTANCE = 1e-6  # nu of RFA
+WEIGHT_TOLERANCE = 1e-9  # sums of equal mixing weights differ in their last bits
+COLUMNS_AT_ONCE = 16_384  # so that no temporary array is as large as all models together
+
+
+@dataclass(frozen=True)
+class RobustAggregator(Aggregator):
+    """Base of the robust rules; a rule adds `combine`.
+
+    With fewer updates than the rule needs, the liars may be the majority. The twin then keeps its
+    own model, and every sender has weight 0.
+
+    Attributes:
+        liars: number of liars among a twin's neighbours that the rule must stand
+        stands_more: whether it stands as many liars as the neighbours allow, whatever `liars` says
+        trusts_own_model: whether the first input has a part of its own; a cloud has no such model
+    """
+
+    liars: Annotated[int, Interval(ge=0, le=10_000)] = 1
+
+    stands_more: ClassVar[bool] = False
+    trusts_own_model: ClassVar[bool] = False
+
+    def count_needed_neighbours(self, liars: int) -> int:
+        """Return how many neighbours it takes to stand `liars` among them; by default n > 2f."""
+        return 2 * liars
+
+    def count_possible_liars(self, neighbours: int) -> int:
+        """Return the largest setting of `liars` that works with so many neighbours, -1 if none."""
+        return sum(self.count_needed_neighbours(f) <= neighbours for f in range(neighbours + 1)) - 1
+
+    def count_tolerated_liars(self, neighbours: int) -> int:
+        """Return how many liars among so many neighbours the rule stands as it is set."""
+        possible = max(0, self.count_possible_liars(neighbours))
+        return possible if self.stands_more else min(self.liars, possible)
+
+    def discount_liars(self, refused: int) -> RobustAggregator:
+        """Return the rule for the updates that remain after the screen refused some."""
+        return replace(self, liars=max(0, self.liars - refused))
+
+    @abstractmethod
+    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+        """Return the merged model, and the share of each input in it.
+
+        Args:
+            models: the own model, then the received ones in the order of their senders, each [P]
+            weights: mixing weight W_ij of each received model, [n - 1]
+        """
+
+    def merge(
+        self, own: SharedModel, updates: Sequence[WeightedUpdate]
+    ) -> tuple[SharedModel, dict[str, float]]:
+        ordered = sorted(updates, key=lambda item: (item.sender, item.round, item.staleness))
+        given = dict.fromkeys((update.sender for update in ordered), 0.0)
+        if len(ordered) < max(1, self.count_needed_neighbours(self.liars)) or not len(own.vector):
+            return own, given
+        vector, shares = self.combine(
+            [own.vector, *(update.model.vector for update in ordered)],
+            np.array([update.weight for update in ordered]),
+        )
+        for update, share in zip(ordered, shares[1:], strict=True):
+            given[update.sender] += float(share)
+        return replace(own, vector=vector), given
+
+
+@dataclass(frozen=True)
+class CoordinateMedian(RobustAggregator):
+    """The median of each parameter (Yin et al. 2018)."""
+
+    stands_more: ClassVar[bool] = True
+
+    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+        return trim_coordinates(models, (len(models) - 1) // 2)
+
+
+@dataclass(frozen=True)
+class TrimmedMean(RobustAggregator):
+    """The mean of each parameter without its `liars` largest and smallest values (Yin 2018)."""
+
+    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+        return trim_coordinates(models, self.liars)
+
+
+@dataclass(frozen=True)
+class Krum(RobustAggregator):
+    """The one model that is closest to its n - f - 2 nearest others (Blanchard et al. 2017)."""
+
+    def count_needed_neighbours(self, liars: int) -> int:
+        return 2 * liars + 2
+
+    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+        return average_chosen(models, self.rank_models(models)[:1])
+
+    def rank_models(self, models: Sequence[Vector]) -> npt.NDArray[np.intp]:
+        """Return the positions of the models, the one with the best score first."""
+        squares = np.zeros((len(models), len(models)))
+        for k, model in enumerate(models):
+            squares[k, :k] = squares[:k, k] = measure_distances(models[:k], model) ** 2
+        nearest = np.sort(squares)[:, 1 : len(models) - self.liars - 1]
+        return np.argsort(nearest.sum(axis=1), kind="stable")
+
+
+@dataclass(frozen=True)
+class MultiKrum(Krum):
+    """The mean of the n - f models with the best Krum scores (Blanchard et al. 2017)."""
+
+    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+        return average_chosen(models, self.rank_models(models)[: len(models) - self.liars])
+
+
+@dataclass(frozen=True)
+class GeometricMedian(RobustAggregator):
+    """The point with the least sum of distances to all models (RFA; Pillutla et al. 2022).
+
+    Attributes:
+        iterations: steps of the smoothed Weiszfeld algorithm, from the coordinate median
+    """
+
+    iterations: Iterations = 8
+
+    stands_more: ClassVar[bool] = True
+
+    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+        point, shares = CoordinateMedian().combine(models, weights)
+        for _ in range(self.iterations):
+            nearness = 1 / np.maximum(measure_distances(models, point), SMALLEST_DISTANCE)
+            point, shares = mix_models(models, nearness / nearness.sum())
+        return point, shares
+
+
+@dataclass(frozen=True)
+class CentredClipping(RobustAggregator):
+    """v <- v + mean_j clip(x_j - v, radius), from the own model (Karimireddy, He, Jaggi 2021).
+
+    Attributes:
+        radius: longest pull of one model; null: the median distance of all models from v
+        iterations: number of steps
+    """
+
+    radius: Annotated[float, Gt(0)] | None = None
+    iterations: Iterations = 1
+
+    stands_more: ClassVar[bool] = True
+    trusts_own_model: ClassVar[bool] = True
+
+    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+        point, shares = average_chosen(models, [0])
+        for _ in range(self.iterations):
+            distances = measure_distances(models, point)
+            radius = self.radius or float(np.median(distances))
+            pulls = compute_clip_factors(distances, radius) / len(models)
+            point, shares = mix_models(models, max(0.0, 1 - pulls.sum()) * shares + pulls)
+        return point, shares
+
+
+@dataclass(frozen=True)
+class CSPlus(RobustAggregator):
+    """Gossip with every difference clipped to a radius that the nearest neighbours set.
+
+    x_i <- x_i + sum_j W_ij clip(z_j - x_i, tau). tau is the largest distance within which the
+    neighbours weigh at most all weights less twice the `liars` largest (CS+; Gaucher, Dieuleveut,
+    Hendrikx 2025).
+    """
+
+    trusts_own_model: ClassVar[bool] = True
+
+    def count_needed_neighbours(self, liars: int) -> int:
+        return 2 * liars + 1
+
+    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+        distances = measure_distances(models[1:], models[0])
+        order = np.argsort(distances, kind="stable")
+        trusted = weights.sum() - 2 * np.sort(weights)[::-1][: self.liars].sum()
+        inside = np.cumsum(weights[order]) <= trusted + WEIGHT_TOLERANCE
+        pulls = weights * compute_clip_factors(distances, distances[order][inside].max(initial=0))
+        return mix_models(models, np.append(1 - pulls.sum(), pulls))
+
+
+@dataclass(frozen=True)
+class NearestNeighbourAveraging(RobustAggregator):
+    """The mean of the own model and all received ones but the `liars` farthest from it.
+
+    NNA of Farhadkhani et al. 2023.
+    """
+
+    trusts_own_model: ClassVar[bool] = True
+
+    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+        order = np.argsort(measure_distances(models, models[0]), kind="stable")
+        return average_chosen(models, order[: len(models) - self.liars])
+
+
+def measure_distances(models: Sequence[Vector], point: Vector) -> Numbers:
+    """Return the Euclidean distance of each model from `point`, computed in float64."""
+    squares = [np.square(np.subtract(model, point, dtype=np.float64)).sum() for model in models]
+    return np.sqrt(np.array(squares, np.float64))
+
+
+def compute_clip_factors(distances: Numbers, radius: float) -> Numbers:
+    """Return min(1, radius / distance) for each distance."""
+    return np.divide(radius, distances, out=np.ones_like(distances), where=distances > radius)
+
+
+def mix_models(models: Sequence[Vector], shares: Numbers) -> Combination:
+    """Return the sum of the models times their shares, and the shares."""
+    return weighted_sum(models, shares.tolist()), shares
+
+
+def average_chosen(models: Sequence[Vector], chosen: Any) -> Combination:
+    """Return the plain mean of the models at the positions `chosen`, and the share of each."""
+    shares = np.zeros(len(models))
+    shares[chosen] = 1 / len(chosen)
+    return mix_models(models, shares)
+
+
+def trim_coordinates(models: Sequence[Vector], count: int) -> Combination:
+    """Return the mean of each parameter without its `count` largest and smallest values.
+
+    The share of a model is its mean share in all parameters; equal values divide theirs.
+    """
+    size = len(models[0])
+    merged, shares = np.empty(size, np.float32), np.zeros(len(models))
+    for start in range(0, size, COLUMNS_AT_ONCE):
+        columns = slice(start, start + COLUMNS_AT_ONCE)
+        values = np.array([model[columns] for model in models])
+        kept = np.sort(values, axis=0)[count : len(models) - count]
+        merged[columns] = kept.mean(axis=0, dtype=np.float64)
+        is_kept = (values >= kept[0]) & (values <= kept[-1])
+        shares += (is_kept / is_kept.sum(axis=0)).sum(axis=1)
+    return merged, shares / size

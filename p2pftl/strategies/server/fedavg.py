@@ -1,0 +1,73 @@
+"""FedAvg: mean of the uploads, weighted by training samples (McMahan 2017) and device quality."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+
+from p2pftl.params import ParameterLayout, Vector, gather_ranges
+from p2pftl.protocol.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
+from p2pftl.strategies.server.similarity import mask_kinds
+
+
+@dataclass(frozen=True)
+class FedAvg:
+    """x <- sum_i w_i x_i / sum_i w_i over the twins that uploaded.
+
+    Each tensor is averaged over the twins that sent it.
+
+    Attributes:
+        weigh: weight of a twin: `samples` is the number of its training samples; `quality`
+            multiplies it by the quality of its device, 0 to 1 (unless all are 0)
+    """
+
+    weigh: Literal["samples", "quality"] = "samples"
+
+    def aggregate(
+        self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
+    ) -> CoordinatorReply:
+        use_quality = self.weigh == "quality" and any(u.quality > 0 for u in uploads.values())
+        weight = _weigh_by_quality if use_quality else _weigh_by_samples
+        mean = average_uploads(uploads, layout, weight=weight)
+        models = {name: (gather_ranges(mean, upload.ranges),) for name, upload in uploads.items()}
+        return CoordinatorReply(models, memory)
+
+
+def _weigh_by_samples(upload: Upload) -> float:
+    return upload.samples
+
+
+def _weigh_by_quality(upload: Upload) -> float:
+    return upload.samples * upload.quality
+
+
+def average_uploads(
+    uploads: Mapping[str, Upload],
+    layout: ParameterLayout,
+    fallback: Vector | None = None,
+    weight: Callable[[Upload], float] = _weigh_by_samples,
+) -> Vector:
+    """Return the weighted mean of `uploads`; sums over images are averaged with equal weights.
+
+    Args:
+        uploads: uploads by twin
+        layout: parameter layout of the model
+        fallback: values for elements that no twin sent, [size]; 0 if None
+        weight: returns the weight of an upload
+    """
+    total = np.zeros(layout.size, np.float64)
+    weights = np.zeros(layout.size, np.float64)
+    is_sum = mask_kinds(layout, "sum")
+    for name in sorted(uploads):
+        upload, offset = uploads[name], 0
+        shares = np.where(is_sum, 1.0, weight(upload))
+        for start, stop in upload.ranges:
+            values = upload.values[offset : offset + stop - start].astype(np.float64)
+            total[start:stop] += shares[start:stop] * values
+            weights[start:stop] += shares[start:stop]
+            offset += stop - start
+    mean: Vector = np.divide(total, weights, out=total, where=weights > 0).astype(np.float32)
+    return mean if fallback is None else np.where(weights > 0, mean, fallback)

@@ -1,0 +1,58 @@
+"""A cloud that stands some lying uploads."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Annotated
+
+import numpy as np
+
+from p2pftl.errors import ScenarioError
+from p2pftl.params import ParameterLayout
+from p2pftl.protocol.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
+from p2pftl.protocol.interfaces import Aggregator
+from p2pftl.protocol.security.update_filter import discount_refused
+from p2pftl.registry import NestedPolicy
+from p2pftl.strategies.robust import GeometricMedian, RobustAggregator
+
+
+@dataclass(frozen=True)
+class RobustCloud:
+    """Merge the uploads by a robust rule; every upload counts the same, whatever samples it claims.
+
+    Only the uploads with the most frequent set of layers are merged and answered. With fewer of
+    them than the rule needs there is no answer. The share of each is the figure `weight_TWIN`.
+
+    Attributes:
+        rule: median, trimmed_mean, krum, multi_krum or geometric_median, with its keys
+    """
+
+    rule: Annotated[Aggregator, NestedPolicy("aggregator")] = field(default_factory=GeometricMedian)
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.rule, RobustAggregator) or self.rule.trusts_own_model:
+            raise ScenarioError(
+                "E128",
+                "`rule` must be a robust rule that needs no model of its own",
+                fix="allowed: geometric_median, krum, median, multi_krum, trimmed_mean",
+            )
+
+    def discount_liars(self, refused: int) -> RobustCloud:
+        """Return the coordinator for the uploads that remain after the screen refused some."""
+        return RobustCloud(discount_refused(self.rule, refused))
+
+    def aggregate(
+        self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
+    ) -> CoordinatorReply:
+        rule = self.rule
+        assert isinstance(rule, RobustAggregator)
+        ranges, _ = Counter(uploads[name].ranges for name in sorted(uploads)).most_common(1)[0]
+        names = sorted(name for name, upload in uploads.items() if upload.ranges == ranges)
+        if len(names) <= rule.count_needed_neighbours(rule.liars):
+            return CoordinatorReply({}, memory)
+        weights = np.full(len(names) - 1, 1 / len(names))
+        merged, shares = rule.combine([uploads[name].values for name in names], weights)
+        figures = {f"weight_{name}": float(part) for name, part in zip(names, shares, strict=True)}
+        return CoordinatorReply(dict.fromkeys(names, (merged,)), memory, metrics=figures)

@@ -1,0 +1,167 @@
+"""Cloud policy of the universal model: fuses the twins' encoders into one (docs/universal.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Ge, Gt, Interval, Le
+
+from p2pftl.data.cohort import DataSource, ImageLocation, Sample, Shard
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.sources.domains import REGION_SOURCES, Domains, convert_to_grey, domain_of
+from p2pftl.errors import DataError, FrameError
+from p2pftl.params import ParameterLayout, Vector, gather_ranges
+from p2pftl.protocol.cloud_interfaces import (
+    Coordinator,
+    CoordinatorMemory,
+    CoordinatorReply,
+    Upload,
+)
+from p2pftl.registry import NestedPolicy
+from p2pftl.rng import derive_seed
+from p2pftl.synthetic.sources.thorax import Phantom
+from p2pftl.tasks.encoder.config import EncoderSpec, Fusion, Masking
+
+if TYPE_CHECKING:  # it brings torch
+    from p2pftl.tasks.encoder.model import UniversalModel
+
+_STEM = "stem.0.weight"
+_HIDDEN: Mapping[str, Any] = {"key": False}
+
+
+def make_default_phantoms() -> DataSource:
+    """Return phantoms with every kind of lesion; no patient is involved."""
+    return Phantom(task="lesion_type", patients=32)
+
+
+@dataclass(frozen=True)
+class UniversalFusion:
+    """Average the encoders of the twins, and improve the mean by distillation.
+
+    The mean learns to give the same features as each twin's encoder, on images that no twin has
+    (ALGORITHMS.md section 8). The cloud accepts encoders only, no labels, heads or images of a
+    twin.
+
+    Attributes:
+        mode: `average`: only the mean; `distil`: with distillation
+        steps: optimizer steps (Adam) of the distillation
+        batch: images per step
+        lr: learning rate
+        masked: weight of an additional masked-image loss; 0: none
+        unit: as `unit` of the task `masked`, for that loss
+        ratio: as `ratio` of the task `masked`, for that loss
+        images: data source for the distillation; its labels are not used; phantoms by default
+    """
+
+    mode: Literal["average", "distil"] = "distil"
+    steps: Annotated[int, Interval(ge=1, le=100_000)] = 100
+    batch: Annotated[int, Interval(ge=1, le=1024)] = 16
+    lr: Annotated[float, Gt(0), Le(1)] = 5e-4
+    masked: Annotated[float, Interval(ge=0, le=100)] = 0.1
+    unit: Annotated[int, Interval(ge=4, le=64)] = 8
+    ratio: Annotated[float, Interval(ge=0.1, le=0.9)] = 0.6
+    images: Annotated[DataSource, NestedPolicy("data", REGION_SOURCES)] = field(
+        default_factory=make_default_phantoms
+    )
+    seed: int = field(default=0, metadata=_HIDDEN)
+    size: Annotated[int, Ge(0)] = field(default=0, metadata=_HIDDEN)
+    weights: str | None = field(default=None, metadata=_HIDDEN)
+    samples: tuple[Sample, ...] = field(default=(), repr=False, metadata=_HIDDEN)
+
+    def prepare(
+        self,
+        seed: int,
+        size: int,
+        weights: str | None,
+        twin_places: Collection[ImageLocation],
+        progress: Callable[[int, int], None],
+    ) -> Coordinator:
+        """Return the policy with its images listed; phantoms are drawn now.
+
+        Raises:
+            DataError: E306 if a twin has one of the images too
+        """
+        prepared = replace(self, seed=seed, size=size, weights=weights)
+        if self.mode == "average":
+            return prepared
+        names = tuple(self.images.domains) if isinstance(self.images, Domains) else ("cloud",)
+        images_seed = derive_seed(seed, "cloud images")
+        scanners = {name: Scanner() for name in names}
+        listed = self.images.list_samples(scanners, images_seed).samples
+        shards = {}
+        for name in names:
+            selected = (s for s in listed if len(names) == 1 or domain_of(s) == name)
+            shards[name] = Shard(tuple(selected), (), ())
+        samples = tuple(
+            sample
+            for shard in self.images.prepare(shards, scanners, images_seed, progress).values()
+            for sample in shard.train
+        )
+        common = sum(sample.location in twin_places for sample in samples)
+        if common:
+            raise DataError(
+                "E306",
+                f"{common} of the cloud's images belong to a twin",
+                where="cloud.images",
+                fix="use other images, or leave `images` out to use phantoms",
+            )
+        return replace(prepared, samples=samples)
+
+    def check_upload(self, upload: Upload, layout: ParameterLayout) -> None:
+        """Check that an upload is an encoder and nothing else.
+
+        Raises:
+            FrameError: E413 if it is not
+        """
+        if upload.ranges != layout.ranges(layout.names_in_groups(0, layout.depth - 2)):
+            raise FrameError("E413", "something other than an encoder")
+
+    def aggregate(
+        self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
+    ) -> CoordinatorReply:
+        """Fuse the uploaded encoders, and offer the result to all twins that uploaded one.
+
+        Args:
+            uploads: encoders by twin
+            layout: parameter layout of the twins' model
+            memory: the last encoder with its decoder, and the number of fusions so far
+        """
+        from p2pftl.learning.torch_setup import prepare_torch
+
+        prepare_torch()
+        from p2pftl.tasks.encoder.fusion import fuse_encoders
+        from p2pftl.tasks.encoder.model import UniversalModel
+
+        spec = EncoderSpec(width=layout.shapes[layout.names.index(_STEM)][0])
+        model = UniversalModel(spec, 0, self.seed, weights=self.weights)
+        names, stage = sorted(uploads), int(memory.get("stage", 0))
+        encoders = [_extract_encoder(uploads[name], model) for name in names]
+        start: Vector = memory["model"] if memory else model.to_vector()
+        fusion = Fusion(self.mode, self.steps, self.batch, self.lr, self.masked)
+        masking = Masking(self.unit, self.ratio)
+        images = [self._read_images()] if self.mode == "distil" else []
+        fused = fuse_encoders(
+            model, start, encoders, [1.0] * len(names), images, fusion, masking, self.seed, stage
+        )
+        encoder = fused[: model.encoder_length]
+        return CoordinatorReply(
+            {name: (gather_ranges(encoder, uploads[name].ranges),) for name in names},
+            {"model": fused, "stage": stage + 1},
+            metrics={"stage": stage + 1.0, "images": float(len(self.samples))},
+        )
+
+    def _read_images(self) -> npt.NDArray[np.float32]:
+        """Return the images without their labels, [N, 1, size, size] float32 in [0, 1]."""
+        grey = convert_to_grey(self.images.read(self.samples), self.size)
+        return grey.astype(np.float32)[:, None] / np.float32(255)
+
+
+def _extract_encoder(upload: Upload, model: UniversalModel) -> Vector:
+    """Return the uploaded values, which must be an encoder and nothing else."""
+    if upload.ranges != ((0, model.encoder_length),):
+        raise ValueError("a twin uploaded something other than its encoder")
+    return upload.values

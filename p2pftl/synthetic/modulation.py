@@ -1,0 +1,44 @@
+"""Tube current modulation by the size of the patient, slice by slice.
+
+The current is constant during a rotation: angular modulation is not modelled.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.data.scanner import Scanner
+
+# assumed range of the generator, relative to the protocol: 40 to 1000 mA around 200 mA
+MIN_FACTOR, MAX_FACTOR = 0.2, 5.0
+
+
+def measure_water_diameter(hu: npt.NDArray[Any], pixel_mm: float) -> npt.NDArray[np.float64]:
+    """Return the water equivalent diameter of each slice in mm, [B] (AAPM Report 220).
+
+    Args:
+        hu: slices [B, n, n] in HU
+        pixel_mm: side of a pixel in mm
+    """
+    area = (np.maximum(hu, -1000) / 1000 + 1).sum((1, 2), dtype=np.float64) * pixel_mm**2
+    diameter: npt.NDArray[np.float64] = 2 * np.sqrt(area / math.pi)
+    return diameter
+
+
+def compute_current_factor(scanner: Scanner, diameter_mm: float, mu: float) -> float:
+    """Return the factor on the tube current for a patient, 1 without modulation.
+
+    The current follows the attenuation relative to that of the reference patient, to the power of
+    `scanner.modulation` (Gies et al., Med Phys 1999; 26: 2235).
+
+    Args:
+        scanner: settings of the scanner
+        diameter_mm: water equivalent diameter of the patient in mm
+        mu: attenuation of water in 1/mm
+    """
+    factor = math.exp(scanner.modulation * mu * (diameter_mm - scanner.reference_mm))
+    return min(max(factor, MIN_FACTOR), MAX_FACTOR)

@@ -1,0 +1,318 @@
+"""Synthetic lesions with exact boxes, in CT or chest radiographs (data source `phantom_boxes`).
+
+This module also runs as a separate process with one thread, which renders the patients that it
+reads from standard input. So the images of a patient are always the same.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+from zipfile import BadZipFile
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Interval
+
+from p2pftl.atomic_write import write_atomically
+from p2pftl.data.boxes import BoxCohort, Boxes, find_bounding_slices, label_images, project_boxes
+from p2pftl.data.cohort import Catalogue, DataSource, ProgressCallback, Sample, Shard
+from p2pftl.data.scanner import Scanner
+from p2pftl.errors import DataError
+from p2pftl.rng import derive_seed, make_generator
+from p2pftl.synthetic.sources.case_rendering import render_cases, serve_cases
+from p2pftl.synthetic.sources.thorax import (
+    TASK_CLASSES,
+    PhantomTask,
+    assign_scanners,
+    choose_pathology,
+    draw_labels,
+    get_cache_folder,
+    map_shards,
+)
+
+if TYPE_CHECKING:
+    from p2pftl.synthetic.anatomy.lesions import Pathology
+    from p2pftl.synthetic.anatomy.patient import PhantomPatient
+
+VERSION = "2"  # part of the file names in the cache; raise it when anatomy, physics or boxes change
+# smaller findings (5 mm across in a slice, 7 mm in the volume) get no box
+MIN_FINDING_MM2, MIN_FINDING_MM3 = 20.0, 200.0
+ROWS_PER_LEVEL = 4  # rows of a radiograph per rendered slice
+TUBE_DISTANCE_M = 1.8  # from focus to detector of a chest stand
+TUBE_MAS = 2.0  # mA s at dose 1
+
+View = Literal["ct", "radiograph"]
+
+
+@dataclass(frozen=True)
+class PhantomBoxes(DataSource):
+    """Synthetic lesions with boxes computed from the lesion masks, stored in a cache folder.
+
+    Connected parts of a lesion mask are one finding. Findings below 20 mm2 in a slice, or 200 mm3
+    in a radiograph, get no box.
+
+    Attributes:
+        task: classes to distinguish, as for `phantom`
+        patients: number of patients of all twins together, including test patients
+        slices: axial slices per patient, for `ct`
+        size: side of the images in pixels
+        view: ct: axial slices in HU from the twin's scanner. radiograph: one frontal projection of
+            the lungs per patient, with the quantum noise of 2 mA s x dose at the scanner's tube
+            voltage, without scatter.
+        cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
+    """
+
+    task: PhantomTask = "nodule"
+    patients: Annotated[int, Interval(ge=4, le=100_000)] = 40
+    slices: Annotated[int, Interval(ge=1, le=64)] = 2
+    size: Annotated[int, Interval(ge=64, le=512)] = 256
+    view: View = "ct"
+    cache: str = ""
+    has_boxes: ClassVar[bool] = True
+
+    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+        """List the samples, before any image exists.
+
+        Raises:
+            DataError: E304 if a class would have fewer than 2 patients
+        """
+        samples = tuple(
+            Sample(f"phantom:{patient}", index, label, f"p{patient:04d}")
+            for patient, label in enumerate(draw_labels(self.task, self.patients, seed))
+            for index in range(self._images_per_patient)
+        )
+        return Catalogue(samples, TASK_CLASSES[self.task], synthetic=True, unit=self._unit)
+
+    def prepare(
+        self,
+        shards: Mapping[str, Shard],
+        scanners: Mapping[str, Scanner],
+        seed: int,
+        progress: ProgressCallback,
+    ) -> dict[str, Shard]:
+        """Create the images that the cache does not have yet.
+
+        Each patient is imaged by the scanner of its twin.
+
+        Raises:
+            DataError: E307 if the cache cannot be written
+            UsageError: E610 if a rendering process dies
+        """
+        folder = get_cache_folder(self.cache) / "boxes"
+        cases = {
+            key: self.build_case(sample, scanner, seed)
+            for key, (sample, scanner) in assign_scanners(shards, scanners).items()
+        }
+        files = render_cases("p2pftl.synthetic.sources.boxes", cases, folder, progress)
+        return map_shards(shards, lambda key, sample: replace(sample, file=str(files[key])))
+
+    def read(self, samples: Sequence[Sample]) -> BoxCohort:
+        """Read the images of prepare() as [N, size, size] int16 HU (ct) or uint8 grey (radiograph).
+
+        Raises:
+            DataError: E301, E330
+        """
+        pixels = np.empty(
+            (len(samples), self.size, self.size), np.int16 if self.view == "ct" else np.uint8
+        )
+        boxes, kinds, sides = [], [], []
+        for row, sample in enumerate(samples):
+            where = f"phantom cache: image {row + 1} of the {len(samples)} asked for"
+            if sample.file.startswith("phantom:"):
+                raise DataError(
+                    "E301", "does not exist yet", where=where, fix="call prepare() first"
+                )
+            pixels[row], image_boxes, side = _read_cached_image(
+                Path(sample.file), sample.index, where
+            )
+            boxes.append(image_boxes)
+            kinds.append(np.full(len(image_boxes), sample.label, np.int64))
+            sides.append(side)
+        return BoxCohort(
+            pixels,
+            label_images(kinds),
+            self._unit,
+            pixel_mm=float(np.median(sides)) if sides and self.view == "ct" else 0.0,
+            boxes=tuple(boxes),
+            kinds=tuple(kinds),
+        )
+
+    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> PhantomCase:
+        """Return the description of one patient's images from one scanner."""
+        return PhantomCase(
+            seed=derive_seed(seed, "phantom", "patient", sample.patient),
+            pathology=choose_pathology(self.task, sample, seed),
+            view=self.view,
+            size=self.size,
+            images=self._images_per_patient,
+            scanner=scanner,
+        )
+
+    @property
+    def _images_per_patient(self) -> int:
+        return self.slices if self.view == "ct" else 1
+
+    @property
+    def _unit(self) -> Literal["HU", "grey"]:
+        return "HU" if self.view == "ct" else "grey"
+
+
+@dataclass(frozen=True)
+class PhantomCase:
+    """Description of one patient's images from one scanner.
+
+    Attributes:
+        seed: seed of the patient
+        pathology: lesion of the patient
+        view: ct or radiograph
+        size: side of the images in pixels
+        images: number of images
+        scanner: settings of the scanner
+    """
+
+    seed: int
+    pathology: Pathology
+    view: View
+    size: int
+    images: int
+    scanner: Scanner
+
+    @property
+    def cache_file_name(self) -> str:
+        """File name in the cache: a hash of everything that changes the images."""
+        name = derive_seed(
+            self.seed,
+            VERSION,
+            self.pathology,
+            self.view,
+            self.size,
+            self.images,
+            *self.scanner.cache_key,
+            bits=128,
+        )
+        return f"{name:032x}.npz"
+
+
+@dataclass(frozen=True)
+class CaseImages:
+    """Rendered images of a case.
+
+    Attributes:
+        pixels: [k, n, n]
+        boxes: boxes of each image, k times [m, 4]
+        pixel_mm: side of a pixel in mm; its width in a radiograph
+    """
+
+    pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
+    boxes: tuple[Boxes, ...]
+    pixel_mm: float
+
+
+def render_case(case: PhantomCase) -> CaseImages:
+    """Render one case in this process."""
+    # imported here, as it takes scipy, which list_samples() does not need
+    from p2pftl.synthetic.anatomy.patient import PhantomPatient
+
+    patient = PhantomPatient(case.seed, case.pathology, case.size, kvp=case.scanner.kvp)
+    if case.view == "ct":
+        return _render_ct_slices(case, patient)
+    return _render_radiograph(case, patient)
+
+
+def _render_ct_slices(case: PhantomCase, patient: PhantomPatient) -> CaseImages:
+    """Render slices through the lesions and simulate their acquisition."""
+    from p2pftl.synthetic.acquisition import simulate_acquisition
+
+    slices = [
+        patient.render_slice(level, case.scanner.slice_mm)
+        for level in patient.choose_levels(case.images)
+    ]
+    anatomy = np.stack([hu for hu, _, _ in slices]).astype(np.float64)
+    acquired = simulate_acquisition(
+        anatomy, case.scanner, patient.pixel_mm, make_generator(case.seed, "acquisition")
+    )
+    boxes = tuple(
+        project_boxes(find_bounding_slices(lesion, MIN_FINDING_MM2 / patient.pixel_mm**2))
+        for _, _, lesion in slices
+    )
+    return CaseImages(acquired.hu.numpy(), boxes, patient.pixel_mm)
+
+
+def _render_radiograph(case: PhantomCase, patient: PhantomPatient) -> CaseImages:
+    """Render a parallel projection from front to back, patient upright, bone white.
+
+    Attenuation follows the Beer-Lambert law at one effective energy.
+    """
+    from p2pftl.data.files import resize_to_square
+    from p2pftl.synthetic.acquisition import water_mu
+
+    levels = case.size // ROWS_PER_LEVEL
+    level_mm = patient.build.lung_mm / levels
+    slices = [patient.render_slice((row + 0.5) * level_mm, 1.0) for row in range(levels)]
+    # density relative to water, summed over the pixels of each ray: (HU + 1000) / 1000
+    sums = np.stack([np.clip(hu, -1000, None).sum(0, dtype=np.float64) for hu, _, _ in slices])
+    density = resize_to_square((sums / 1000 + case.size).astype(np.float32), case.size)
+    attenuation = water_mu(case.scanner.kvp) * patient.pixel_mm * density.astype(np.float64)
+    photons = make_generator(case.seed, "radiograph").poisson(
+        _compute_air_photons(case, patient) * np.exp(-attenuation)
+    )
+    measured = -np.log(np.maximum(photons, 1).astype(np.float64))
+    low, high = np.percentile(measured, (1, 99))
+    grey = np.rint(np.clip((measured - low) / (high - low), 0, 1) * 255).astype(np.uint8)
+    lesions = np.stack([lesion for _, _, lesion in slices])
+    findings = find_bounding_slices(lesions, MIN_FINDING_MM3 / (level_mm * patient.pixel_mm**2))
+    boxes = project_boxes(findings, scale=(1.0, case.size / levels))
+    return CaseImages(grey[None], (boxes,), patient.pixel_mm)
+
+
+def _compute_air_photons(case: PhantomCase, patient: PhantomPatient) -> float:
+    """Return the photons per pixel without a patient."""
+    from p2pftl.synthetic.acquisition import PHOTONS, TUBE_KV
+
+    per_mm2 = float(np.interp(case.scanner.kvp, TUBE_KV, PHOTONS)) / 100 / TUBE_DISTANCE_M**2
+    per_mm = per_mm2 * TUBE_MAS * case.scanner.dose * patient.pixel_mm
+    return per_mm * patient.build.lung_mm / case.size
+
+
+def _read_cached_image(
+    path: Path, index: int, where: str
+) -> tuple[npt.NDArray[np.int16], Boxes, float]:
+    """Return (pixels, boxes, side of a pixel in mm) of one image."""
+    with (
+        suppress(OSError, KeyError, ValueError, IndexError, BadZipFile),
+        path.open("rb") as file,
+        np.load(file, allow_pickle=False) as arrays,
+    ):
+        boxes = arrays["boxes"][arrays["rows"] == index]
+        return arrays["pixels"][index], boxes, float(arrays["pixel_mm"])
+    raise DataError(
+        "E330", "cannot be read", where=where, fix="delete the cache folder and run again"
+    )
+
+
+def _render_to_file(path: Path, case: dict[str, Any]) -> None:
+    scanner = Scanner.from_json(case.pop("scanner"))
+    _write_case(path, render_case(PhantomCase(**case, scanner=scanner)))
+
+
+def _write_case(path: Path, images: CaseImages) -> None:
+    rows = np.repeat(np.arange(len(images.boxes)), [len(boxes) for boxes in images.boxes])
+    file = io.BytesIO()
+    np.savez(
+        file,
+        pixels=images.pixels,
+        boxes=np.concatenate(images.boxes),
+        rows=rows,
+        pixel_mm=np.float64(images.pixel_mm),
+    )
+    write_atomically(path, file.getbuffer())
+
+
+if __name__ == "__main__":
+    serve_cases(sys.stdin, sys.stdout, _render_to_file)

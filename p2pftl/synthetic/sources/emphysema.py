@@ -1,0 +1,88 @@
+"""Synthetic thorax CT with the emphysema index of each slice (data source `phantom_emphysema`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from typing import TYPE_CHECKING
+
+from p2pftl.data.cohort import (
+    Catalogue,
+    Cohort,
+    ProgressCallback,
+    Sample,
+    Shard,
+    Window,
+    stack_targets,
+)
+from p2pftl.data.scanner import Scanner
+from p2pftl.synthetic.sources.thorax import Phantom, PhantomTask, map_shards
+
+if TYPE_CHECKING:
+    from p2pftl.synthetic.anatomy.lesions import Pathology
+
+
+@dataclass(frozen=True)
+class PhantomEmphysema(Phantom):
+    """Synthetic upper lungs with emphysema from none to severe, for `task: regression`.
+
+    The value of a slice is its emphysema index in %, measured in the patient's first study. Studies
+    that arrive later keep that value, whatever has happened to the scanner.
+
+    Attributes:
+        task: not a key of the file
+        patients: number of patients of all twins together, including test patients
+        slices: slices per patient
+        size: side of the images in pixels
+        cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
+        window: (centre, width) in HU
+        targets: not a key of the file
+    """
+
+    task: PhantomTask = field(default="ggo", metadata={"key": False})
+    window: Window = (-850.0, 400.0)
+    targets: tuple[str, ...] = field(default=("emphysema_index",), metadata={"key": False})
+
+    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+        """List the samples, before any image exists."""
+        catalogue = super().list_samples(scanners, seed)
+        samples = tuple(replace(sample, label=0) for sample in catalogue.samples)
+        return replace(catalogue, samples=samples, classes=self.targets, amounts=self.targets)
+
+    def prepare(
+        self,
+        shards: Mapping[str, Shard],
+        scanners: Mapping[str, Scanner],
+        seed: int,
+        progress: ProgressCallback,
+    ) -> dict[str, Shard]:
+        """Create the series that the cache does not have yet, and measure each slice.
+
+        Raises:
+            DataError: E307 if the cache cannot be written
+            ScenarioError: E118 if a scanner is outside the range of the model
+        """
+        from p2pftl.data.emphysema import compute_emphysema_index  # here, as it takes scipy
+
+        @cache  # test samples are in every shard
+        def add_index(sample: Sample) -> Sample:
+            image = self.read([sample])
+            return replace(sample, targets=(compute_emphysema_index(image.pixels, image.pixel_mm),))
+
+        prepared = super().prepare(shards, scanners, seed, progress)
+        return map_shards(prepared, lambda _, sample: add_index(sample))
+
+    def read(self, samples: Sequence[Sample]) -> Cohort:
+        """Read the files of prepare() as [N, size, size] int16 HU.
+
+        Raises:
+            DataError: E3xx
+        """
+        targets, names = stack_targets(samples), self.targets
+        return replace(
+            super().read(samples), window=self.window, targets=targets, target_names=names
+        )
+
+    def _choose_pathology(self, sample: Sample, seed: int) -> Pathology:
+        return "emphysema"

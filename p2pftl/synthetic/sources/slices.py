@@ -1,0 +1,171 @@
+"""Slices of synthetic thorax volumes, with what each shows (data source `phantom_slices`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from pathlib import Path
+from typing import Annotated, Literal
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Interval, MinLen
+
+from p2pftl.data.cohort import (
+    Catalogue,
+    Cohort,
+    DataSource,
+    ProgressCallback,
+    Sample,
+    Shard,
+    Window,
+    stack_targets,
+)
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.volumes.cohort import StructureMask, Volume
+from p2pftl.synthetic.anatomy.outlines import STRUCTURES
+from p2pftl.synthetic.sources.volumes import (
+    FOV_MM,
+    LesionKind,
+    PhantomVolumes,
+    decode_contours,
+    read_cached_volume,
+)
+
+Target = Literal["lungs", "lesions", "heart", "liver", "spleen", "affected_lung"]
+AFFECTED_LUNG = "affected_lung"
+MIN_AREA_MM2 = 100.0  # a slice that shows less of a structure counts as one without it
+
+
+@dataclass(frozen=True)
+class PhantomSlices(DataSource):
+    """Slices of synthetic thorax CT, with values for `task: multilabel` or `regression`.
+
+    Attributes:
+        targets: what is known of each slice: whether it shows a structure (lungs, lesions, heart,
+            liver, spleen), or `affected_lung`, the percentage of the lungs that lesions take
+        patients: number of patients of all twins together, including test patients
+        slices: axial slices per patient, over 230 mm from the base of the lungs
+        size: side of the slices in pixels, over 400 mm
+        lesions: kind of the lesions
+        contoured: share of the structures that each twin knows of, drawn by the seed; the others
+            are unknown to it. In the test set all are known.
+        window: (centre, width) in HU
+        cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
+    """
+
+    targets: Annotated[tuple[Target, ...], MinLen(1)] = ("lesions", "heart", "liver", "spleen")
+    patients: Annotated[int, Interval(ge=4, le=100_000)] = 24
+    slices: Annotated[int, Interval(ge=8, le=256)] = 24
+    size: Annotated[int, Interval(ge=32, le=512)] = 64
+    lesions: LesionKind = "consolidation"
+    contoured: Annotated[float, Interval(ge=0, le=1)] = 1.0
+    window: Window = (-400.0, 1200.0)
+    cache: str = ""
+
+    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+        """List the samples, before any slice exists."""
+        catalogue = self._volumes.list_samples(scanners, seed)
+        samples = tuple(
+            replace(sample, index=index)
+            for sample in catalogue.samples
+            for index in range(self.slices)
+        )
+        amounts = tuple(name for name in self.targets if name == AFFECTED_LUNG)
+        return replace(catalogue, samples=samples, classes=self.targets, amounts=amounts)
+
+    def prepare(
+        self,
+        shards: Mapping[str, Shard],
+        scanners: Mapping[str, Scanner],
+        seed: int,
+        progress: ProgressCallback,
+    ) -> dict[str, Shard]:
+        """Create the volumes that the cache does not have yet, and look up what each slice shows.
+
+        Raises:
+            DataError: E307 if the cache cannot be written
+            UsageError: E610 if a rendering process dies
+        """
+        prepared = self._volumes.prepare(shards, scanners, seed, progress)
+
+        def describe(planned: Sequence[Sample], found: Sequence[Sample]) -> tuple[Sample, ...]:
+            return tuple(
+                replace(
+                    sample, index=plan.index, targets=_get_targets(self.targets, sample, plan.index)
+                )
+                for plan, sample in zip(planned, found, strict=True)
+            )
+
+        return {
+            twin: Shard(
+                describe(shard.train, prepared[twin].train),
+                describe(shard.validation, prepared[twin].validation),
+                describe(shard.test, prepared[twin].test),
+                describe(shard.own_test, prepared[twin].own_test),
+            )
+            for twin, shard in shards.items()
+        }
+
+    def read(self, samples: Sequence[Sample]) -> Cohort:
+        """Read the slices of prepare() as [N, size, size] int16 HU.
+
+        Raises:
+            DataError: E330
+        """
+        pixels = np.empty((len(samples), self.size, self.size), np.int16)
+        for row, sample in enumerate(samples):
+            pixels[row] = _read_volume(sample.file)[0][sample.index]
+        return Cohort(
+            pixels,
+            np.zeros(len(samples), np.int64),
+            "HU",
+            self.window,
+            FOV_MM / self.size,
+            stack_targets(samples),
+            self.targets,
+        )
+
+    @property
+    def _volumes(self) -> PhantomVolumes:
+        return PhantomVolumes(
+            self.patients,
+            self.slices,
+            self.size,
+            self.lesions,
+            self.contoured,
+            window=self.window,
+            cache=self.cache,
+        )
+
+
+def _get_targets(names: Sequence[Target], volume: Sample, index: int) -> tuple[float | None, ...]:
+    """Return the targets of a slice, None for what its twin does not know or is undefined.
+
+    Args:
+        names: names of the targets
+        volume: the volume, as `PhantomVolumes` describes it
+        index: number of the slice
+    """
+    areas = dict(zip(STRUCTURES, _measure_areas(volume.file)[index], strict=True))
+    known = dict(zip(STRUCTURES, decode_contours(volume.index), strict=True))
+    shown = {name: float(areas[name] >= MIN_AREA_MM2) if known[name] else None for name in areas}
+    lung = areas["lungs"] + areas["lesions"]  # the mask of the lungs is without the lesions
+    has_share = known["lungs"] and known["lesions"] and lung >= MIN_AREA_MM2
+    share = round(100 * float(areas["lesions"] / lung), 4) if has_share else None
+    return tuple(share if name == AFFECTED_LUNG else shown[name] for name in names)
+
+
+@lru_cache(maxsize=2)  # the slices of a volume are read one after the other
+def _read_volume(file: str) -> tuple[Volume, StructureMask]:
+    return read_cached_volume(Path(file), "phantom cache: a volume")
+
+
+@lru_cache(maxsize=2)
+def _measure_areas(file: str) -> npt.NDArray[np.float64]:
+    """Return the area of each structure in each slice of a volume, [slices, structures] in mm2."""
+    mask = _read_volume(file)[1]
+    counts = [np.bincount(level.ravel(), minlength=len(STRUCTURES) + 1)[1:] for level in mask]
+    areas: npt.NDArray[np.float64] = np.array(counts) * (FOV_MM / mask.shape[-1]) ** 2
+    return areas

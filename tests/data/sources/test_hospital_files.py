@@ -1,0 +1,468 @@
+"""DICOM folders as hospitals export them: all is read or set aside, and nothing without a word."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from pydicom import dcmread, uid
+from pydicom.dataset import Dataset
+
+from p2pftl.data.cohort import Catalogue
+from p2pftl.data.dicom.pixels import read_stream_size
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.sources.boxes import DicomBoxes
+from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.labelled_volumes import LabelledVolumes
+from p2pftl.errors import ScenarioError
+from p2pftl.scenario.federation import build_federation
+from p2pftl.scenario.load import load_scenario
+from tests.data.ct_file import SECRET
+from tests.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
+from tests.data.sources.test_dicom import catch_dicom_error
+from tests.runs import here, write_scenario
+
+HU = draw_slice(0)
+
+
+def list_folder(root: Path, **keys: Any) -> Catalogue:
+    label = None if "manifest" in keys else "kernel"
+    catalogue = Dicom(str(root), size=16, label=label, **keys).list_samples({}, 0)
+    assert SECRET not in str(catalogue.notes)
+    return catalogue
+
+
+def read_beside_others(root: Path, data: Dataset, **keys: Any) -> tuple[np.ndarray, str]:
+    """Return the pixels of one slice in a folder with sound ones, and all notes."""
+    path = save(data, write_studies(root, 2) / "odd.dcm")
+    catalogue = list_folder(root, **keys)
+    own = [sample for sample in catalogue.samples if sample.file == str(path)]
+    return Dicom(str(root), size=16).read(own).pixels[0], "\n".join(catalogue.notes)
+
+
+def write_table(folder: Path, text: str) -> str:
+    (folder / "labels.csv").write_text(text)
+    return str(folder / "labels.csv")
+
+
+def count_patients(catalogue: Catalogue) -> int:
+    return len({sample.patient for sample in catalogue.samples})
+
+
+# --- what lies in the folder
+
+
+@pytest.mark.parametrize(
+    ("tags", "kind"),
+    [
+        ({"ImageType": ["ORIGINAL", "PRIMARY", "LOCALIZER"]}, "scouts"),
+        ({"ImageType": ["DERIVED", "SECONDARY", "SCREEN SAVE"]}, "dose pictures"),
+        ({"ImageType": ["DERIVED", "SECONDARY", "OTHER", "CT_SOM5 PROT"]}, "dose pictures"),
+        ({"SOPClassUID": uid.SecondaryCaptureImageStorage}, "dose pictures"),
+        ({"SOPClassUID": uid.XRayRadiationDoseSRStorage}, "dose reports"),
+        ({"SOPClassUID": uid.MediaStorageDirectoryStorage}, "indexes of a CD"),
+        ({"Modality": "MR"}, "other modalities"),
+        ({"QualityControlImage": "YES"}, "images of phantoms"),
+    ],
+)
+def test_a_sound_file_of_another_kind_is_set_aside_and_counted(
+    tmp_path: Path, tags: dict[str, Any], kind: str
+) -> None:
+    save(make_slice(HU, 1, 9, **tags), write_studies(tmp_path) / SECRET)
+    catalogue = list_folder(tmp_path)
+    assert len(catalogue.samples) == 4
+    (note,) = catalogue.notes
+    assert note.startswith(f"E319 1 of 5 files left out: {kind}")
+
+
+def test_a_folder_with_nothing_usable_says_what_it_holds(tmp_path: Path) -> None:
+    write_studies(tmp_path, ImageType=["ORIGINAL", "PRIMARY", "LOCALIZER"])
+    (tmp_path / "viewer.exe").write_bytes(b"MZ" * 99)
+    error = catch_dicom_error(lambda: list_folder(tmp_path), "E301")
+    assert error.problem == "no usable CT slice: 4 left out: scouts; 1 left out: not DICOM"
+
+
+@pytest.mark.parametrize("implicit", [True, False])
+def test_a_file_without_preamble_is_read_and_the_guess_said(tmp_path: Path, implicit: bool) -> None:
+    data = make_slice(HU, 7)
+    del data.file_meta
+    data.save_as(write_studies(tmp_path, 2) / "IM7", implicit_vr=implicit, little_endian=True)
+    catalogue = list_folder(tmp_path)
+    np.testing.assert_array_equal(Dicom("", size=16).read(catalogue.samples).pixels[2], HU)
+    assert catalogue.notes[0].startswith("E310 1 of 3 slices have no DICOM preamble")
+
+
+def test_zipped_studies_and_names_that_are_not_utf8_read_as_plain_ones(tmp_path: Path) -> None:
+    plain = write_studies(tmp_path / "plain", slices=2)
+    mixed = tmp_path / "mixed"
+    shutil.copytree(plain / "1", mixed / os.fsdecode(b"M\xfcller"))
+    for study in "234":
+        shutil.make_archive(str(mixed / f"{SECRET}{study}"), "zip", plain, study)
+    whole = Path(shutil.make_archive(str(tmp_path / "whole"), "zip", plain))
+    expected = Dicom("", size=16).read(list_folder(plain).samples).pixels
+    for root in (mixed, whole):
+        np.testing.assert_array_equal(
+            Dicom("", size=16).read(list_folder(root).samples).pixels, expected
+        )
+    table = write_table(tmp_path, f"file,label\n{SECRET}2.zip,a\n{SECRET}3.zip/3,b\n")
+    catalogue = list_folder(mixed, manifest=table)
+    assert [sample.label for sample in catalogue.samples] == [0, 0, 1, 1]
+    assert catalogue.notes == ("E333 4 of 8 files left out: no line of the table names them",)
+
+
+def test_a_damaged_zip_file_is_refused_or_counted_and_nothing_leaves_it(tmp_path: Path) -> None:
+    root = write_studies(tmp_path / "d")
+    with zipfile.ZipFile(root / "climbs.zip", "w") as archive:
+        archive.write(save(make_slice(HU, 9), tmp_path / "9.dcm"), "../../9.dcm")
+    assert list_folder(root).samples[-1].file == str(root / "climbs.zip" / "9.dcm")
+    (root / f"{SECRET}.zip").write_bytes(b"PK\3\4 cut short")
+    catch_dicom_error(lambda: list_folder(root), "E330")
+    assert "1 of 6 files left out: the zip file" in list_folder(root, broken="skip").notes[0]
+
+
+@pytest.mark.parametrize("syntax", [None, uid.RLELossless])
+def test_enhanced_ct_gives_the_slices_and_the_volume_of_single_files(
+    tmp_path: Path, syntax: uid.UID | None
+) -> None:
+    single = write_studies(tmp_path / "single", 2, slices=8)
+    for study in "12":
+        data = make_enhanced([dcmread(path) for path in sorted((single / study).iterdir())[::-1]])
+        if syntax:
+            data.compress(syntax)
+        save(data, tmp_path / "enhanced" / study / "all.dcm")
+    slices, volumes = [], []
+    for root in (single, tmp_path / "enhanced"):
+        catalogue = list_folder(root)
+        assert (catalogue.notes, catalogue.classes) == ((), ("SIEMENS B30f", "SIEMENS B70f"))
+        slices.append(Dicom("", size=16).read(catalogue.samples).pixels)
+        table = write_table(root, "file,label\n1,a\n2,b")
+        source = LabelledVolumes(table, spacing=(5, 2, 2), slices=8, size=16)
+        volumes.append(source.read(source.list_samples({}, 0).samples).pixels)
+    np.testing.assert_array_equal(*slices)
+    np.testing.assert_array_equal(*volumes)
+
+
+# --- pixels
+
+
+def test_rle_whose_pixels_look_like_a_jpeg_marker_is_read(tmp_path: Path) -> None:
+    hu = HU.copy()
+    hu[8, 4:8] = -1, -40, -1, -9  # their low bytes are FF D8 FF F7
+    data = make_slice(hu, 7)
+    data.compress(uid.RLELossless)
+    np.testing.assert_array_equal(read_beside_others(tmp_path, data)[0], hu)
+
+
+def test_a_jpeg_whose_pixels_look_like_a_jpeg_2000_marker_keeps_its_size() -> None:
+    jpeg = b"\xff\xd8\xff\xf7\x00\x0b\x10\x02\x00\x01\x80\x01" + b"\xff\x4f\xff\x51" + b"\7" * 40
+    assert read_stream_size(jpeg) == (512, 384)
+
+
+def test_bytes_after_the_pixels_are_ignored(tmp_path: Path) -> None:
+    data = make_slice(HU, 7)
+    data.PixelData += bytes(16)
+    pixels, notes = read_beside_others(tmp_path, data)
+    np.testing.assert_array_equal(pixels, HU)
+    assert notes.startswith("E317 1 of 3 slices have bytes after their pixels")
+
+
+@pytest.mark.parametrize(
+    ("border", "tags", "note"),
+    [
+        (63536 - 1024, {}, "E325 1 of 3 slices filled"),  # -2000 in unsigned pixels
+        (3071, {"PixelPaddingValue": 4095}, "E328 1 of 3 slices filled"),
+        (-1024, {"RescaleIntercept": -3024, "RescaleSlope": 3}, ""),
+    ],
+)
+def test_padding_is_never_bone(
+    tmp_path: Path, border: int, tags: dict[str, Any], note: str
+) -> None:
+    hu = HU.copy()
+    hu[:2] = border
+    pixels, notes = read_beside_others(tmp_path, make_slice(hu, 7, **tags))
+    assert (pixels[:2] == -1024).all()
+    assert notes.startswith(note)
+    assert bool(notes) == bool(note)
+
+
+def test_a_lost_intercept_is_doubted(tmp_path: Path) -> None:
+    _, notes = read_beside_others(tmp_path, make_slice(HU, 7, RescaleIntercept=0))
+    assert "is RescaleIntercept right?" in notes
+
+
+@pytest.mark.parametrize("unit", ["HU", "hu", "Houndsfield Unit", "HOUNSFIELD_UNITS", ""])
+def test_spellings_of_hu_are_hu(tmp_path: Path, unit: str) -> None:
+    assert read_beside_others(tmp_path, make_slice(HU, 7, RescaleType=unit))[1] == ""
+
+
+def test_an_unspecified_unit_is_hu_only_by_the_word_of_the_user(tmp_path: Path) -> None:
+    _, notes = read_beside_others(tmp_path, make_slice(HU, 7, RescaleType="US"), assume_hu=True)
+    assert notes.startswith("E320 1 of 3 slices are taken for HU")
+    assert "assume_hu" in catch_dicom_error(lambda: list_folder(tmp_path), "E320").fix
+    save(make_slice(HU, 7, RescaleType="100ug/cc"), tmp_path / "odd.dcm")
+    catch_dicom_error(lambda: list_folder(tmp_path, assume_hu=True), "E320")
+
+
+# --- geometry
+
+
+def lay_patient(hu: np.ndarray, turns: int, mirror: bool) -> tuple[np.ndarray, dict[str, Any]]:
+    """Return how a scanner stores the slice, with the geometry that follows from that."""
+    y, x = np.indices(hu.shape) * 2.0
+    hu, x, y = (np.rot90(plane[:, :: -1 if mirror else 1], turns) for plane in (hu, x, y))
+    place = np.stack([x, y, 0 * x], axis=-1)
+    cosines = [*(place[0, 1] - place[0, 0]) / 2, *(place[1, 0] - place[0, 0]) / 2]
+    return hu, {"ImageOrientationPatient": cosines, "ImagePositionPatient": list(place[0, 0])}
+
+
+@pytest.mark.parametrize("mirror", [False, True])
+@pytest.mark.parametrize("turns", range(4))
+def test_however_the_patient_lay_slice_box_and_volume_are_the_same(
+    tmp_path: Path, turns: int, mirror: bool
+) -> None:
+    upright = draw_slice(0, (32, 64))
+    upright[4:8, 20:30] = 900
+    hu, tags = lay_patient(upright, turns, mirror)
+    for study, (image, geometry) in enumerate([(hu, tags), lay_patient(upright + 1, 0, False)]):
+        for number in range(8):
+            geometry["ImagePositionPatient"][2] = 5 * number
+            data = make_slice(image + 2 * number, study, 1, number, **geometry)
+            save(data, tmp_path / "d" / str(study) / f"{number}.dcm")
+    rows, columns = np.nonzero(hu == 900)
+    edges = columns.min() + 1, rows.min() + 1, columns.max() + 1, rows.max() + 1
+    box = "".join(
+        f"<{k}>{v}</{k}>" for k, v in zip(("xmin", "ymin", "xmax", "ymax"), edges, strict=True)
+    )
+    (tmp_path / "1.2.0.1.0.xml").write_text(f"<a><object><bndbox>{box}</bndbox></object></a>")
+    source = DicomBoxes(str(tmp_path / "d"), str(tmp_path), size=64)
+    catalogue = source.list_samples({}, 0)
+    cohort = source.read([sample for sample in catalogue.samples if sample.label])
+    np.testing.assert_array_equal(cohort.pixels[0, 16:48], upright)
+    np.testing.assert_allclose(cohort.boxes[0], [[20, 20, 30, 24]], atol=1e-4)
+    assert ("8 of 16 slices turned" in str(catalogue.notes)) == bool(turns or mirror)
+    assert "not axial" not in str(catalogue.notes)
+    table = write_table(tmp_path / "d", "file,label\n0,a\n1,b")
+    volumes = LabelledVolumes(table, spacing=(5, 2, 2), slices=8, size=64)
+    turned, plain = volumes.read(volumes.list_samples({}, 0).samples).pixels
+    np.testing.assert_allclose(turned, plain, atol=1)
+
+
+@pytest.mark.parametrize(
+    ("shape", "spacing"), [((32, 64), [2, 2]), ((32, 64), [4, 2]), ((64, 64), [1, 2])]
+)
+def test_a_disc_stays_round(tmp_path: Path, shape: tuple[int, int], spacing: list[int]) -> None:
+    y, x = (np.indices(shape).T - np.subtract(shape, 1) / 2).T * np.reshape(spacing, (2, 1, 1))
+    disc = np.where(np.hypot(x, y) < 24, 40, -1000)
+    pixels, notes = read_beside_others(tmp_path, make_slice(disc, 7, PixelSpacing=spacing))
+    assert ((pixels > -500).any(0).sum(), (pixels > -500).any(1).sum()) == (6, 6)
+    assert "not square" in notes
+
+
+# --- patients
+
+
+@pytest.mark.parametrize(
+    ("tags", "people"),
+    [
+        ({"InstitutionName": ("North", "South")}, 4),
+        ({"IssuerOfPatientID": ("N", "S")}, 4),
+        ({"InstitutionName": ("North", "NORTH")}, 2),
+        ({"InstitutionName": ("North", "")}, 2),
+        ({"InstitutionName": ("North", "South"), "IssuerOfPatientID": ("Trial", "Trial")}, 2),
+        ({"InstitutionName": ("North", "South"), "PatientBirthDate": ("19500301",) * 2}, 2),
+    ],
+)
+def test_the_same_id_at_two_hospitals_is_two_people_unless_more_speaks_for_one(
+    tmp_path: Path, tags: dict[str, tuple[str, str]], people: int
+) -> None:
+    for study in range(4):
+        own = {keyword: values[study // 2] for keyword, values in tags.items()}
+        data = make_slice(draw_slice(study), study, PatientID=f"7{study % 2}", **own)
+        save(data, tmp_path / f"{study}.dcm")
+    catalogue = list_folder(tmp_path)
+    assert count_patients(catalogue) == people
+    assert ("another institution" in str(catalogue.notes)) == (people == 4)
+    if people == 4:
+        table = write_table(tmp_path, "PatientID,label\n70,a\n71,b")
+        catch_dicom_error(lambda: list_folder(tmp_path, manifest=table), "E334")
+
+
+@pytest.mark.parametrize(("shared", "others"), [(SECRET, 0), ("Anonymized", 1), ("000", 1)])
+def test_one_id_for_everybody_is_not_one_patient(tmp_path: Path, shared: str, others: int) -> None:
+    write_studies(tmp_path, 4, slices=2, PatientID=shared)
+    for study in range(others):
+        save(make_slice(HU, 9 + study), tmp_path / "named.dcm")
+    catalogue = list_folder(tmp_path)
+    assert count_patients(catalogue) == 4 + others
+    assert "one PatientID for everybody" in catalogue.notes[0]
+
+
+def test_follow_up_under_a_pseudonym_stays_one_patient(tmp_path: Path) -> None:
+    save(make_slice(HU, 9), write_studies(tmp_path, PatientID="anon10") / "other.dcm")
+    assert count_patients(list_folder(tmp_path)) == 2
+
+
+def test_the_same_images_under_new_ids_are_one_patient(tmp_path: Path) -> None:
+    write_studies(tmp_path, 2, slices=2)
+    again = make_slice(lay_patient(draw_slice(101), 2, False)[0], 7, **lay_patient(HU, 2, False)[1])
+    again.compress(uid.RLELossless)
+    save(again, tmp_path / "7" / "copy.dcm")
+    save(make_slice(HU, 7, number=2), tmp_path / "7" / "more.dcm")
+    shutil.copy(tmp_path / "2" / "1.dcm", tmp_path / "twice.dcm")
+    catalogue = list_folder(tmp_path)
+    patients = {Path(s.file).parent.name: s.patient for s in catalogue.samples}
+    assert len(catalogue.samples) == 5
+    assert patients["1"] == patients["7"] != patients["2"]
+    assert sum(note.startswith("E305 1 of 7 slices left out") for note in catalogue.notes) == 2
+    table = write_table(tmp_path, "file,label,split\n1,a,train\n2,b,train\n7,a,test")
+    catch_dicom_error(lambda: list_folder(tmp_path, manifest=table), "E305")
+
+
+def test_volumes_of_one_patient_or_with_the_same_slices_stay_together(tmp_path: Path) -> None:
+    write_studies(tmp_path, 3, slices=3)
+    for number in (1, 2, 3):
+        save(make_slice(draw_slice(100 + number), 4, 1, number), tmp_path / "4" / f"{number}.dcm")
+        follow_up = make_slice(draw_slice(number), 5, 1, number, PatientID=f"{SECRET}2")
+        save(follow_up, tmp_path / "5" / f"{number}.dcm")
+    table = write_table(tmp_path, "file,label\n1,a\n2,b\n3,a\n4,a\n5,b")
+    catalogue = LabelledVolumes(table).list_samples({}, 0)
+    assert [sample.patient[-1] for sample in catalogue.samples] == list("12312")
+    assert catalogue.notes[0].startswith("E305 1 of 5 volumes have the same images")
+
+
+# --- labels and series
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "file,label\n1,a\n2,b",
+        "file;label\n.;a\n2\\1.dcm;b\n2\\2.dcm;b",
+        f"Patient ID;label\n{SECRET}1;a\n{SECRET}2;b",
+        "StudyInstanceUID,label\n1.2.1,a\n1.2.2,b",
+        "PatientID,SeriesInstanceUID,label\n,1.2.1.1,a\n,1.2.2.1,b",
+    ],
+)
+def test_one_label_serves_a_patient_study_or_series(tmp_path: Path, table: str) -> None:
+    root = write_studies(tmp_path / "d", 2, slices=2)
+    catalogue = list_folder(root, manifest=write_table(tmp_path, table))
+    assert [sample.label for sample in catalogue.samples] == [0, 0, 1, 1]
+    assert (count_patients(catalogue), catalogue.notes) == (2, ())
+
+
+def test_ids_that_one_side_lacks_are_refused_or_counted(tmp_path: Path) -> None:
+    root = write_studies(tmp_path / "d", 3)
+    table = write_table(tmp_path, f"PatientID,label\n{SECRET}1,a\n{SECRET}2,b\n{SECRET}8,b")
+    assert catch_dicom_error(lambda: list_folder(root, manifest=table), "E334").where.endswith(":4")
+    assert list_folder(root, manifest=table, broken="skip").notes == (
+        "E333 1 of 3 slices left out: no line of the table names them",
+        "E334 1 of 3 lines of the table have no slice that is used",
+    )
+
+
+SERIES = {  # number -> kernel, thickness, description, slices, further elements
+    1: ("B30f", 5, "Thorax nativ", 4, {}),
+    2: ("B30f", 2.5, f"{SECRET} portal_venous", 8, {}),
+    3: ("B70f", 1, "Abd 1.0 B70f", 3, {"ContrastBolusAgent": "iodine"}),
+    4: ("B30f", 2, "late arterial", 10, {"ImageType": ["DERIVED", "PRIMARY"]}),
+    5: ("B30f", 1.5, "cor", 14, {"ImageOrientationPatient": [1, 0, 0, 0, 0, -1]}),
+}
+
+
+@pytest.fixture(scope="module")
+def exams(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    root = tmp_path_factory.mktemp("exams")
+    for study in (1, 2):
+        for series, (kernel, mm, description, count, tags) in SERIES.items():
+            for number in range(count):
+                data = make_slice(
+                    draw_slice(1000 * study + 100 * series + number), study, series, number, **tags
+                )
+                data.ConvolutionKernel, data.SliceThickness = kernel, mm
+                data.SeriesDescription = description
+                data.ImagePositionPatient = [
+                    0,
+                    mm * number * (series == 5),
+                    mm * number * (series != 5),
+                ]
+                save(data, root / str(study) / str(series) / f"{number}.dcm")
+    write_table(root, "file,label\n1,a\n2,b")
+    return root
+
+
+@pytest.mark.parametrize(
+    ("keys", "chosen"),
+    [
+        ({}, "12345"),
+        ({"kernel": "soft", "thickness": "<=3"}, "245"),
+        ({"kernel": ("lung", "b70F")}, "3"),
+        ({"thickness": ">1, <2.5"}, "45"),
+        ({"thickness": 2.5}, "2"),
+        ({"phase": "native"}, "15"),
+        ({"phase": "contrast"}, "234"),
+        ({"phase": "venous"}, "2"),
+        ({"phase": "arterial"}, "4"),
+        ({"plane": "coronal"}, "5"),
+        ({"description": "^abd"}, "3"),
+        ({"pick": "thinnest"}, "3"),
+        ({"pick": "best"}, "2"),  # thinner ones are short, derived or not axial
+    ],
+    ids=str,
+)
+def test_series_are_chosen_by_rule(exams: Path, keys: dict[str, Any], chosen: str) -> None:
+    table, choice = str(exams / "labels.csv"), SeriesChoice(**keys)
+    catalogue = list_folder(exams, manifest=table, series=choice)
+    assert {Path(sample.file).parent.name for sample in catalogue.samples} == set(chosen)
+    left_out = sum(int(note.split()[1]) for note in catalogue.notes if "left out" in note)
+    assert left_out + len(catalogue.samples) == 78
+    assert ("guessed" in str(catalogue.notes)) == ("phase" in keys)
+    assert len(LabelledVolumes(table, series=choice).list_samples({}, 0).samples) == 2 * len(chosen)
+
+
+# --- the notes reach the user
+
+
+def make_scenario(root: Path, **data: Any) -> dict[str, Any]:
+    return {
+        "seed": 1,
+        "rounds": 1,
+        "topology": {"use": "line", "twins": 2},
+        "data": {"use": "dicom", "path": str(root), "size": 16, "label": "kernel", **data},
+        "fit": {"steps": 1, "batch": 2},
+    }
+
+
+def test_notes_stand_in_the_terminal_the_summary_and_the_report(tmp_path: Path) -> None:
+    root = write_studies(tmp_path / "d", 8)
+    save(make_slice(HU * 0, 1, number=2), root / os.fsdecode(b"blank\xff"))
+    (root / "3").rename(root / os.fsdecode(b"M\xfcller"))
+    scenario = make_scenario(root, series={"kernel": ["soft", "bone"], "thickness": "<=5"})
+    ran = here(write_scenario(tmp_path, scenario), out=tmp_path / "run")
+    note = "1 of 9 slices left out: every pixel has the same value"
+    assert f"note E332 {note}" in ran.out
+    assert json.loads((tmp_path / "run/summary.json").read_text())["data_notes"] == [f"E332 {note}"]
+    assert note in (tmp_path / "run/report.html").read_text()
+
+
+def test_images_that_a_split_by_scanner_gives_to_nobody_are_counted(tmp_path: Path) -> None:
+    root = write_studies(tmp_path / "d", 8, slices=2)
+    for study in range(1, 9):
+        save(
+            make_slice(draw_slice(study), study, 2, ConvolutionKernel=("B70f", "B30f")[study % 2]),
+            root / f"{study}.dcm",
+        )
+    scenario = make_scenario(root, split={"use": "scanner", "by": "scanner"})
+    notes = build_federation(load_scenario(write_scenario(tmp_path, scenario))).data_notes
+    assert notes[-1].startswith("E306 6 of 24 images left out: their patient belongs to the twin")
+
+
+@pytest.mark.parametrize("series", [{"thickness": "thin"}, {"description": "("}, {"kernal": "x"}])
+def test_a_bad_rule_for_series_is_refused_with_its_place(tmp_path: Path, series: Any) -> None:
+    with pytest.raises(ScenarioError, match=r"\.yaml:\d+.*series"):
+        load_scenario(write_scenario(tmp_path, make_scenario(tmp_path, series=series)))

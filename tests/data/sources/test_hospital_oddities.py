@@ -1,0 +1,285 @@
+"""Odd but sound exports that once misled the readers."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import struct
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from p2pftl.data.class_names import unify_spellings
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
+from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.labelled_volumes import LabelledVolumes
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.data.volumes.nifti import is_nifti
+from p2pftl.errors import UsageError
+from p2pftl.events import RunPlanned
+from p2pftl.runner.checkpoints import check_same_data
+from p2pftl.runner.run_pass import create_planned_event
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import compile_plan
+from tests.data.ct_file import SECRET
+from tests.data.ct_volume import make_volume, write_nifti
+from tests.data.hospital import draw_slice, make_slice, save, write_studies
+from tests.data.sources.test_dicom import catch_dicom_error
+from tests.data.sources.test_hospital_files import (
+    HU,
+    count_patients,
+    list_folder,
+    make_scenario,
+    write_table,
+)
+from tests.data.sources.test_images import folder, levels
+from tests.runs import here, write_scenario
+
+# --- patients
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("ANONKQZ", "ANONRTB"), ("0", "1"), ("Patient_000", "Patient_001"), ("0" * 60 + "7", "8")],
+)
+def test_a_pseudonym_is_no_placeholder(tmp_path: Path, first: str, second: str) -> None:
+    save(make_slice(HU, 9, PatientID=second), write_studies(tmp_path, PatientID=first) / "9.dcm")
+    catalogue = list_folder(tmp_path)
+    assert (count_patients(catalogue), catalogue.notes) == (2, ())
+
+
+def test_one_hospital_in_two_spellings_has_its_patients_once(tmp_path: Path) -> None:
+    spellings = [("St. Jürgen", "ISO_IR 100"), ("ST JÜRGEN", "ISO_IR 192")]
+    for study in range(4):
+        name, coding = spellings[study // 2]
+        tags = {"SpecificCharacterSet": coding, "InstitutionName": name}
+        data = make_slice(draw_slice(study), study, PatientID=f"7{study % 2}", **tags)
+        save(data, tmp_path / f"{study}.dcm")
+    assert count_patients(list_folder(tmp_path)) == 2
+
+
+def test_the_names_of_the_files_decide_nothing(tmp_path: Path) -> None:
+    results = []
+    for name in ("0.dcm", "z.dcm"):
+        root = write_studies(tmp_path / name, 3)
+        save(make_slice(draw_slice(101), 5), root / name)  # patient 1 again
+        samples = list_folder(root).samples
+        results.append([(Path(s.file).relative_to(root), s.patient) for s in samples])
+    assert results[0] == results[1]
+
+
+@pytest.mark.parametrize(("column", "is_noted"), [("Patient ID", True), ("age", False)])
+def test_a_column_of_patients_under_another_name_is_named(
+    tmp_path: Path, column: str, is_noted: bool
+) -> None:
+    table = write_table(folder(tmp_path, 2), f"file,label,{column}\na,ill,1\nb,well,1")
+    notes = Images(manifest=table).list_samples({}, 0).notes
+    assert ["rename it to patient" in note for note in notes] == [True] * is_noted
+
+
+def test_a_run_is_resumed_on_data_that_moved_but_not_on_others(tmp_path: Path) -> None:
+    def plan(root: Path) -> RunPlanned:
+        scenario = load_scenario(write_scenario(tmp_path, make_scenario(root)))
+        return create_planned_event(compile_plan(scenario))
+
+    root = write_studies(tmp_path / "d", 8)
+    run = here(write_scenario(tmp_path, make_scenario(root)), out=tmp_path / "run").folder
+    root = root.rename(tmp_path / "moved")
+    check_same_data(run, plan(root))
+    save(make_slice(draw_slice(301), 3, PatientID="z"), root / "3" / "1.dcm")  # another split
+    with pytest.raises(UsageError, match="E503"):
+        check_same_data(run, plan(root))
+
+
+# --- series
+
+
+@pytest.mark.parametrize(
+    ("description", "phase"),
+    [
+        ("CT CHEST WO CONTRAST", "native"),
+        ("Thorax o. KM", "native"),
+        ("Abdomen venös", "venous"),
+        ("Spätphase", "delayed"),
+        ("Temps artériel", "arterial"),
+        ("Thorax avec injection", "contrast"),
+        ("Coronary artery calcium", "native"),
+    ],
+)
+@pytest.mark.parametrize("coding", ["ISO_IR 100", "ISO_IR 192"])
+def test_phases_as_radiographers_write_them(
+    tmp_path: Path, description: str, phase: str, coding: str
+) -> None:
+    write_studies(tmp_path, 2, SpecificCharacterSet=coding, SeriesDescription=description)
+    choice = SeriesChoice(phase=phase, description=description)  # type: ignore[arg-type]
+    assert len(list_folder(tmp_path, series=choice).samples) == 2
+
+
+def test_a_series_is_judged_by_most_of_its_slices(tmp_path: Path) -> None:
+    """Reformats begin with a picture that shows where their slices lie."""
+    overview = make_slice(HU, 1, number=0, ImageOrientationPatient=[1, 0, 0, 0, 0, -1])
+    save(overview, write_studies(tmp_path, 2, slices=2) / "0.dcm")
+    assert count_patients(list_folder(tmp_path, series=SeriesChoice(plane="axial"))) == 2
+
+
+# --- files
+
+
+@pytest.mark.parametrize("start", [(2, 0), (8, 0), (8, 77777)])
+def test_a_file_of_the_viewer_on_a_cd_is_not_taken_for_dicom(
+    tmp_path: Path, start: tuple[int, int]
+) -> None:
+    (write_studies(tmp_path, 2) / "viewer.dat").write_bytes(struct.pack("<II", *start) + bytes(200))
+    assert list_folder(tmp_path).notes == ("E310 1 of 3 files left out: not DICOM",)
+
+
+def test_members_of_a_zip_file_with_one_name_are_all_read(tmp_path: Path) -> None:
+    with zipfile.ZipFile(tmp_path / "all.zip", "w") as archive, pytest.warns(UserWarning):  # noqa: PT030, PT031
+        for path in write_studies(tmp_path / "d", 3).glob("*/1.dcm"):
+            archive.write(path, "IM1")
+    assert len(list_folder(tmp_path / "all.zip").samples) == 3
+
+
+def test_archives_that_are_not_opened_are_called_so(tmp_path: Path) -> None:
+    root, more = write_studies(tmp_path / "d", 2), write_studies(tmp_path / "more", 1)
+    shutil.make_archive(str(root / "a"), "gztar", more)
+    with zipfile.ZipFile(root / "outer.zip", "w") as archive:
+        archive.write(shutil.make_archive(str(more), "zip", more), "inner.zip")
+    zipfile.ZipFile(root / "empty.zip", "w").close()
+    (note,) = list_folder(root).notes
+    assert note.startswith("E330 2 of 4 files left out: archives")
+
+
+def test_a_line_whose_folder_has_no_dicom_file_says_so(tmp_path: Path) -> None:
+    (write_studies(tmp_path, 2) / "3").mkdir()
+    table = write_table(tmp_path, "file,label\n1,a\n2,b\n3,b")
+    error = catch_dicom_error(lambda: list_folder(tmp_path, manifest=table), "E301")
+    assert (error.problem, error.where[-2:]) == ("no DICOM file in this folder", ":4")
+    assert list_folder(tmp_path, manifest=table, broken="skip").notes == (
+        "E334 1 of 3 lines of the table have no slice that is used",
+    )
+
+
+def test_pictures_that_no_line_names_are_counted(tmp_path: Path) -> None:
+    root = folder(tmp_path, 2)
+    table = write_table(root, "file,label\na,ill\nb/" + min((root / "b").iterdir()).name + ",well")
+    notes = Images(str(root), table).list_samples({}, 0).notes
+    assert notes == ("E333 1 of 4 files left out: no line of the table names them",)
+
+
+# --- classes
+
+
+def test_a_hyphen_between_words_makes_no_class_but_one_between_numbers_does() -> None:
+    labels = ["non-covid", "non-covid", "NonCovid", "grade 1-2", "grade 12"]
+    assert unify_spellings(labels, [""] * 5, None, "")[0] == ["non-covid"] * 3 + labels[3:]
+
+
+@pytest.mark.parametrize("pair", [("hypodense", "hyperdense"), ("micronodule", "macronodule")])
+def test_opposites_are_no_slips(pair: tuple[str, str]) -> None:
+    assert unify_spellings(pair, ["", ""], None, "")[1] == ()
+
+
+# --- volumes
+
+
+def write_masked_studies(root: Path) -> Volumes:
+    for study in write_studies(root, 3, slices=4).iterdir():
+        write_nifti(study / "liver.nii.gz", make_volume()[1])
+    return Volumes(str(root), structures={"liver": "liver"})
+
+
+def test_a_patient_without_a_usable_series_can_be_skipped(tmp_path: Path) -> None:
+    source = write_masked_studies(tmp_path)
+    (tmp_path / "2" / "2.dcm").unlink()
+    assert "broken: skip" in catch_dicom_error(lambda: source.list_samples({}, 0), "E341").fix
+    catalogue = replace(source, broken="skip").list_samples({}, 0)
+    assert [sample.index for sample in catalogue.samples] == [0, 2]
+    assert "E341 1 of 3 cases have no volume that is used" in catalogue.notes
+
+
+def test_a_choice_of_series_may_leave_a_patient_out_but_not_all(tmp_path: Path) -> None:
+    source = replace(write_masked_studies(tmp_path), series=SeriesChoice(kernel="B70f"))
+    assert len(source.list_samples({}, 0).samples) == 2
+    source = replace(source, series=SeriesChoice(kernel="lung"))
+    assert "kernel B70f" in catch_dicom_error(lambda: source.list_samples({}, 0), "E301").problem
+
+
+@pytest.mark.parametrize(
+    ("name", "code"), [("2/4.dcm", "E311"), ("2/more.zip", "E330"), ("3.zip", "E330")]
+)
+def test_a_damaged_file_among_volumes_is_refused_or_skipped(
+    tmp_path: Path, name: str, code: str
+) -> None:
+    start = (write_studies(tmp_path, 2, slices=4) / "2/4.dcm").read_bytes()[:200]
+    (tmp_path / name).write_bytes(start)
+    lines = "file,label\n1,a\n2,b" + "\n3.zip,b" * (name == "3.zip")
+    source = LabelledVolumes(write_table(tmp_path, lines))
+    catch_dicom_error(lambda: source.list_samples({}, 0), code)
+    assert replace(source, broken="skip").list_samples({}, 0).notes[0].startswith(f"{code} 1 of")
+
+
+def test_nifti_files_that_are_not_read_are_counted_or_refused(tmp_path: Path) -> None:
+    for number, name in enumerate(("1/ct", "1/ct_mask", "2/ct")):
+        write_nifti(tmp_path / f"{name}.nii.gz", make_volume(number)[0])
+    notes = LabelledVolumes(write_table(tmp_path, "file,label\n1,a\n2,b")).list_samples({}, 0).notes
+    assert [note[:33] for note in notes] == ["E319 1 of 3 files left out: NIfTI"]
+    shutil.make_archive(str(tmp_path / "2"), "zip", tmp_path / "2")
+    source = LabelledVolumes(write_table(tmp_path, "file,label\n1,a\n2.zip,b"))
+    assert "unpack" in catch_dicom_error(lambda: source.list_samples({}, 0), "E330").fix
+
+
+def test_a_pipe_or_a_damaged_gzip_file_is_no_nifti(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "ct.nii.gz").write_bytes(b"\x1f\x8b\x08" + bytes(7) + b"\xff" * 400)
+    assert not any(map(is_nifti, tmp_path.iterdir()))
+
+
+# --- boxes
+
+
+def test_dicom_boxes_has_the_keys_that_its_errors_name_and_counts_lost_boxes(
+    tmp_path: Path,
+) -> None:
+    root = write_studies(tmp_path / "d", 4, RescaleType="US")
+    (root / f"{SECRET}.dcm").write_bytes(b"")
+    for study in (1, 2):
+        (tmp_path / f"1.2.{study}.1.1.xml").write_text("<a><object><bndbox/></object></a>")
+    choice = SeriesChoice(kernel="B70f")
+    source = DicomBoxes(str(root), str(tmp_path), series=choice, broken="skip", assume_hu=True)
+    catalogue = source.list_samples({}, 0)
+    assert [sample.label for sample in catalogue.samples] == [1, 0]
+    assert catalogue.notes[-1] == "E333 1 of 2 annotations with boxes have no slice that is used"
+
+
+def write_coco(root: Path, images: list[np.ndarray]) -> CocoBoxes:
+    entries = []
+    for number, image in enumerate(images):
+        Image.fromarray(image).save(root / f"{number}.png")
+        rows, columns = image.shape
+        entries += [{"id": number, "file_name": f"{number}.png", "width": columns, "height": rows}]
+    document = {"images": entries, "annotations": [], "categories": [{"id": 1, "name": "a"}]}
+    (root / "boxes.json").write_text(json.dumps(document))
+    return CocoBoxes(str(root), str(root / "boxes.json"))
+
+
+def test_coco_images_are_checked_before_the_split(tmp_path: Path) -> None:
+    source = write_coco(tmp_path, [levels(1), levels(1), levels(2)[:12], levels(3) * 0])
+    catalogue = source.list_samples({}, 0)
+    assert [sample.patient for sample in catalogue.samples] == ["p0001", "p0001", "p0002"]
+    assert [note[:11] for note in catalogue.notes] == ["E332 1 of 4", "E305 1 of 3", "E328 1 of 3"]
+    (tmp_path / "0.png").unlink()
+    catch_dicom_error(lambda: source.list_samples({}, 0), "E301")
+
+
+def test_coco_images_of_16_bits_keep_their_contrast_or_the_error_says_how(tmp_path: Path) -> None:
+    source = write_coco(tmp_path, [levels(1).astype(np.uint16) * 8])
+    assert "data.window" in catch_dicom_error(lambda: source.list_samples({}, 0), "E330").fix
+    source = replace(source, window=(1024, 2048))
+    assert source.read(source.list_samples({}, 0).samples).pixels.max() > 128

@@ -1,0 +1,143 @@
+"""Volumes with one label for each series, study or patient: read, and learnt from."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.data.sources.labelled_volumes import LabelledVolumes
+from p2pftl.data.volumes import grid
+from p2pftl.errors import DataError, ScenarioError
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import compile_plan
+from tests.data.ct_volume import SECRET, write_nifti, write_series
+from tests.data.sources.test_volumes import HU, SPACING
+from tests.runs import here, write_scenario
+
+
+def make_source(folder: Path, table: str, **keys: Any) -> LabelledVolumes:
+    (folder / "labels.csv").write_text(table)
+    return LabelledVolumes(str(folder / "labels.csv"), spacing=SPACING, **keys)
+
+
+def test_every_format_and_orientation_gives_the_same_box(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grid, "MEMORY_CAP", 100)
+    write_series(tmp_path / "a", HU)
+    write_nifti(tmp_path / "b.nii.gz", HU, "PIR")
+    depth, height, width = HU.shape
+    source = make_source(tmp_path, "file,label\na,ill\nb.nii.gz,well", slices=depth - 2, size=32)
+    cohort = source.read(source.list_samples({}, 0).samples)
+    expected = np.full((depth - 2, 32, 32), -1000)
+    top, left = (32 - height) // 2, (32 - width) // 2
+    expected[:, top : top + height, left : left + width] = HU[1:-1]
+    np.testing.assert_array_equal(cohort.pixels, [expected, expected])
+    assert isinstance(cohort.pixels, np.memmap)
+
+
+def test_all_volumes_of_a_folder_get_its_label_and_are_one_patient(tmp_path: Path) -> None:
+    write_series(tmp_path / "a/2025", HU)
+    for number, name in enumerate(("a/2026/ct.nii", "a/2026/liver.nii", "b/ct.nii")):
+        write_nifti(tmp_path / name, HU + number)
+    samples = make_source(tmp_path, "file,label\na,ill\nb,well").list_samples({}, 0).samples
+    assert [(s.label, s.patient) for s in samples] == [(0, "p0001"), (0, "p0001"), (1, "p0002")]
+
+
+def test_copies_of_a_file_are_one_patient(tmp_path: Path) -> None:
+    for name, offset in zip("abc", (0, 1, 0), strict=True):
+        write_nifti(tmp_path / f"{name}.nii", HU + offset)
+    source = make_source(tmp_path, "file,label\na.nii,ill\nb.nii,well\nc.nii,ill")
+    assert [s.patient for s in source.list_samples({}, 0).samples] == ["p0001", "p0002", "p0001"]
+
+
+def test_a_window_needs_a_width(scenario: dict[str, Any], tmp_path: Path) -> None:
+    with pytest.raises(ScenarioError, match="window"):
+        load_scenario(write_scenario(tmp_path, scenario), ["data.window=[40, 0]"])
+
+
+def test_a_series_that_is_no_volume_is_refused_or_counted(tmp_path: Path) -> None:
+    write_series(tmp_path / SECRET / "scan", HU)
+    write_series(tmp_path / SECRET / "scout", HU[:1], "scout")
+    write_nifti(tmp_path / "b.nii", HU)
+    table = f"file,label\n{SECRET},ill\nb.nii,well"
+    with pytest.raises(DataError, match=r"E341.*labels.csv:2.*broken: skip") as refusal:
+        make_source(tmp_path, table).list_samples({}, 0)
+    assert SECRET not in str(refusal.value)
+    (note,) = make_source(tmp_path, table, broken="skip").list_samples({}, 0).notes
+    assert note == "E341 1 of 7 slices left out: the series has a single slice"
+
+
+def test_a_volume_cannot_have_two_lines(tmp_path: Path) -> None:
+    write_series(tmp_path / "a" / "scan", HU)
+    with pytest.raises(DataError, match=r"E334.*csv:3.* already in .*csv:2"):
+        make_source(tmp_path, "file,label\na,ill\na/scan,well").list_samples({}, 0)
+
+
+@pytest.fixture(scope="module")
+def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    """Every other patient has a bright cube somewhere."""
+    folder, generator = tmp_path_factory.mktemp("volumes"), np.random.default_rng(0)
+    lines = ["file,label,cube"]
+    for number in range(32):
+        hu = generator.integers(-50, 0, (8, 16, 16), np.int16)
+        z, y, x = generator.integers(0, 4, 3)
+        hu[z : z + 4, y : y + 10, x : x + 10] += 250 * (number % 2)
+        write_nifti(folder / f"{number}.nii", hu)
+        lines.append(f"{number}.nii,{'ab'[number % 2]},{number % 2}")
+    manifest = make_source(folder, "\n".join(lines)).manifest
+    box = {"spacing": list(SPACING), "slices": 8, "size": 16, "window": [40, 400]}
+    return {
+        "seed": 1,
+        "rounds": 3,
+        "topology": {"use": "complete", "twins": 2},
+        "data": {"use": "labelled_volumes", "manifest": manifest, "test": 0.3, **box},
+        "fit": {"optimizer": "adam", "lr": 0.003, "epochs": 5, "shift": 1, "flip": True},
+        "previews": True,
+    }
+
+
+@pytest.mark.parametrize(
+    ("changes", "metric"),
+    [
+        ({}, "accuracy"),
+        ({"transfer": "head", "knowledge": {"use": "discriminant", "mirror": True}}, "auroc"),
+        ({"task": "multilabel"}, "auroc"),
+        ({"task": "regression", "rounds": 8}, "r2"),
+    ],
+)
+def test_twins_learn_from_whole_volumes(
+    changes: dict[str, Any], metric: str, scenario: dict[str, Any], tmp_path: Path
+) -> None:
+    data = scenario["data"] | ({"targets": ["cube"]} if "task" in changes else {})
+    ran = here(write_scenario(tmp_path, scenario, data=data, **changes), out=tmp_path / "run")
+    assert ran.code == 0, ran.err
+    assert ran.summary["mean"][metric] > 0.8
+
+
+def test_a_network_for_videos_takes_volumes(scenario: dict[str, Any], tmp_path: Path) -> None:
+    file = write_scenario(tmp_path, scenario, model="torchvision.models.video:r3d_18")
+    assert compile_plan(load_scenario(file)).layout.shapes[-2] == (2, 512)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"model": "resnet18"},
+        {"model": {"adapters": 4}},
+        {"model": {"embedding": "all"}},
+        {"knowledge": {"use": "proxy", "backbone": "resnet18"}},
+        {"device": {}},
+        {"task": "masked_images"},
+        {"task": "segmentation"},
+    ],
+    ids=str,
+)
+def test_what_is_for_slices_is_refused(
+    changes: dict[str, Any], scenario: dict[str, Any], tmp_path: Path
+) -> None:
+    with pytest.raises(ScenarioError, match=r"E128.* volumes"):
+        load_scenario(write_scenario(tmp_path, scenario, **changes))

@@ -1,0 +1,332 @@
+from __future__ import annotations
+
+import csv
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.data.split import BySite, split_into_shards
+from p2pftl.data.volumes import files, grid
+from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.errors import DataError
+from tests.data.ct_volume import (
+    PIXEL_MM,
+    SECRET,
+    SLICE_MM,
+    make_volume,
+    write_nifti,
+    write_rtstruct,
+    write_seg,
+    write_series,
+)
+
+SPACING = (SLICE_MM, PIXEL_MM, PIXEL_MM)
+NAMES = {"liver": "(?i)liver.*", "tumour": "GTV.*"}
+NUMBERS = {"liver": "1", "tumour": "2"}
+HU, MASK = make_volume()
+
+
+def read(folder: Path, structures: dict[str, str] = NAMES, **keys: Any) -> VolumeCohort:
+    source = Volumes(str(folder), structures=structures, **{"spacing": SPACING, **keys})
+    return source.read(source.list_samples({}, 0).samples)
+
+
+def write_dicom(folder: Path, write_mask: Callable[..., None]) -> None:
+    series = write_series(folder / SECRET, HU)
+    write_mask(folder / SECRET / "mask.dcm", series, MASK, ["Liver", "GTV 1"])
+
+
+def write_files(folder: Path) -> None:
+    write_nifti(folder / SECRET / "ct.nii.gz", HU)
+    write_nifti(folder / SECRET / "masks" / "liver.nii.gz", (MASK == 1).astype(np.uint8), "RAS")
+    write_nifti(folder / SECRET / "masks" / "GTV.nii", (MASK == 2).astype(np.float32), "PIR")
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda folder: write_dicom(folder, write_rtstruct),
+        lambda folder: write_dicom(folder, write_seg),
+        write_files,
+    ],
+    ids=["RTSTRUCT", "SEG", "NIfTI"],
+)
+def test_every_format_gives_the_same_volume_and_mask(
+    tmp_path: Path, write: Callable[[Path], None]
+) -> None:
+    write(tmp_path)
+    cohort = read(tmp_path)
+    assert np.array_equal(cohort.volumes[0], HU)
+    assert np.array_equal(cohort.masks[0], MASK)
+    assert cohort.contoured.all()
+    assert (cohort.structures, cohort.spacing_mm) == (("liver", "tumour"), SPACING)
+
+
+def test_of_several_series_the_one_with_the_mask_counts(tmp_path: Path) -> None:
+    write_dicom(tmp_path, write_seg)
+    write_series(tmp_path / SECRET / "other", HU[:3] + 500, "other reconstruction")
+    assert np.array_equal(read(tmp_path).volumes[0], HU)
+
+
+@pytest.mark.parametrize("axes", ["LPS", "RAS", "AIR", "SLP"])
+def test_all_orientations_become_one(tmp_path: Path, axes: str) -> None:
+    write_nifti(tmp_path / "a" / "image.nii", HU, axes)
+    write_nifti(tmp_path / "a" / "labels.nii.gz", MASK)
+    cohort = read(tmp_path, NUMBERS)
+    assert np.array_equal(cohort.volumes[0], HU)
+    assert np.array_equal(cohort.masks[0], MASK)
+
+
+def test_spacing_changes_the_voxels_not_the_size_of_a_structure(tmp_path: Path) -> None:
+    write_nifti(tmp_path / "a" / "ct.nii.gz", HU, "RAS")
+    write_nifti(tmp_path / "a" / "labels.nii.gz", MASK)
+    cohort = read(tmp_path, NUMBERS, spacing=(2.5, 1, 1))
+    assert cohort.volumes[0].shape == (12, 40, 40)
+    for number in (1, 2):
+        assert np.count_nonzero(cohort.masks[0] == number) == 8 * np.count_nonzero(number == MASK)
+    assert abs(np.median(cohort.volumes[0][cohort.masks[0] == 2]) - 130) < 25
+    coarse = read(tmp_path, NUMBERS, spacing=(30, 40, 40))
+    assert coarse.volumes[0].shape == (1, 1, 1)
+
+
+def test_borders_that_the_window_shows_black_are_cut_off(tmp_path: Path) -> None:
+    write_nifti(tmp_path / "a" / "ct.nii.gz", HU, "RAS")
+    write_nifti(tmp_path / "a" / "labels.nii.gz", MASK)
+    cohort = read(tmp_path, NUMBERS, window=(100, 100))
+    organs = np.s_[2:5, 3:12, 2:9]
+    assert np.array_equal(cohort.volumes[0], HU[organs])
+    assert np.array_equal(cohort.masks[0], MASK[organs])
+
+
+def test_a_structure_without_a_mask_is_unknown_unless_it_was_looked_for(tmp_path: Path) -> None:
+    write_nifti(tmp_path / "a" / "ct.nii.gz", HU)
+    write_nifti(tmp_path / "a" / "labels.nii.gz", np.minimum(MASK, 1))
+    assert read(tmp_path, NUMBERS).contoured.tolist() == [[True, False]]
+    assert read(tmp_path, NUMBERS, complete=("tumour",)).contoured.all()
+    assert read(tmp_path, {"spleen": "7"}, complete=("spleen",)).masks[0].max() == 0
+    with pytest.raises(DataError, match="none of the structures"):
+        read(tmp_path, {"spleen": "7"})
+
+
+def test_nnunet_folders_are_read_as_they_are(tmp_path: Path) -> None:
+    for part, count in (("Tr", 3), ("Ts", 1)):
+        for k in range(count):
+            write_nifti(tmp_path / f"images{part}" / f"{SECRET}_{k}_0000.nii.gz", HU)
+            write_nifti(tmp_path / f"labels{part}" / f"{SECRET}_{k}.nii.gz", MASK)
+    file = tmp_path / "dataset.json"
+    file.write_text(json.dumps({"labels": {"background": 0, "tumour": 2, "liver": 1}}))
+    samples = Volumes(str(tmp_path)).list_samples({}, 0).samples
+    assert [sample.split for sample in samples] == ["", "", "", "test"]
+    cohort = read(tmp_path, {})
+    assert cohort.structures == ("tumour", "liver")
+    assert np.array_equal(cohort.masks[3], np.choose(MASK, (0, 2, 1)))
+    write_nifti(tmp_path / "imagesTr" / "other_0001.nii.gz", HU)  # another channel
+    write_nifti(tmp_path / "imagesTr" / "decathlon_7.nii.gz", HU)
+    write_nifti(tmp_path / "labelsTr" / "decathlon_7.nii.gz", MASK)
+    assert len(read(tmp_path, {})) == 5
+    file.write_text(json.dumps({"labels": {"0": "background", "1": "liver", "2": "cancer"}}))
+    assert read(tmp_path, {"organ": "liver|cancer"}).masks[0].max() == 1
+    file.write_text(json.dumps({"labels": {"background": 0, "all": [1, 2]}}))
+    with pytest.raises(DataError, match="regions"):
+        read(tmp_path, {})
+
+
+def write_table(folder: Path) -> Path:
+    """Two sites with four patients each."""
+    lines = ["image,mask,patient,site"]
+    for k in range(8):
+        write_nifti(folder / "ct" / f"{k}.nii.gz", HU + k)
+        write_nifti(folder / "mask" / f"{k}.nii.gz", MASK)
+        lines.append(f"ct/{k}.nii.gz,mask/{k}.nii.gz,{SECRET} {k},clinic {'AB'[k % 2]}")
+    table = folder / "cases.csv"
+    table.write_text("\n".join(lines))
+    return table
+
+
+def test_a_table_gives_each_twin_the_patients_of_its_site(tmp_path: Path) -> None:
+    table = write_table(tmp_path)
+    catalogue = Volumes(str(table), structures=NUMBERS).list_samples({}, 0)
+    shards = split_into_shards(catalogue, ["north", "south"], BySite(), 0.25, 0, 0)
+    for name, site in (("north", "clinic A"), ("south", "clinic B")):
+        assert {sample.scanner for sample in shards[name].train} == {site}
+    assert len(shards["north"].test) == 2
+    elsewhere = tmp_path / "tables" / "cases.csv"
+    elsewhere.parent.mkdir()
+    table.rename(elsewhere)
+    source = Volumes(str(tmp_path), manifest=str(elsewhere), structures=NUMBERS, spacing=SPACING)
+    assert source.list_samples({}, 0) == catalogue
+    assert np.array_equal(source.read(catalogue.samples[5:6]).masks[0], MASK)
+
+
+def test_a_table_says_which_structures_count(tmp_path: Path) -> None:
+    table = write_table(tmp_path)
+    first, second, *others = table.read_text().splitlines()[1:]
+    lines = ["image,mask,patient,site,structures", f"{first},tumour", f"{second},tumour; liver"]
+    table.write_text("\n".join([*lines, *(f"{line}," for line in others)]))
+    source = Volumes(str(table), structures=NUMBERS, spacing=SPACING)
+    cohort = source.read(source.list_samples({}, 0).samples)
+    assert cohort.contoured.tolist() == [[False, True]] + [[True, True]] * 7
+    assert np.array_equal(cohort.masks[0], np.where(MASK == 2, 2, 0))
+    table.write_text("\n".join([*lines[:2], f"{second},spleen"]))
+    with pytest.raises(DataError, match=r"cases\.csv:3: spleen is not one of the structures"):
+        source.list_samples({}, 0)
+
+
+def test_large_volumes_are_mapped_from_a_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_dicom(tmp_path, write_rtstruct)
+    monkeypatch.setattr(grid, "MEMORY_CAP", 1000)
+    cohort = read(tmp_path)
+    assert isinstance(cohort.volumes[0], np.memmap)
+    assert np.array_equal(cohort.volumes[0], HU)
+    assert np.array_equal(cohort.masks[0], MASK)
+
+
+def spoil_reference(folder: Path) -> None:
+    write_dicom(folder, write_rtstruct)
+    for file in (folder / SECRET).glob("??.dcm"):
+        file.unlink()
+    write_series(folder / SECRET, HU, "another patient")
+
+
+def lose_slice(folder: Path) -> None:
+    write_dicom(folder, write_seg)
+    sorted((folder / SECRET).glob("0*.dcm"))[2].unlink()
+
+
+def shift_mask(folder: Path) -> None:
+    write_files(folder)
+    write_nifti(folder / SECRET / "masks" / "liver.nii.gz", MASK[1:])
+
+
+def add_volume(folder: Path) -> None:
+    write_files(folder)
+    write_series(folder / SECRET, HU)
+
+
+def leave_mask_out(folder: Path) -> None:
+    write_nifti(folder / SECRET / "ct.nii.gz", HU)
+
+
+def damage_volume(folder: Path) -> None:
+    write_files(folder)
+    file = folder / SECRET / "ct.nii.gz"
+    file.write_bytes(file.read_bytes()[:1500])
+
+
+@pytest.mark.parametrize(
+    ("write", "code"),
+    [
+        (spoil_reference, "E342"),
+        (lose_slice, "E341"),
+        (shift_mask, "E342"),
+        (add_volume, "E341"),
+        (leave_mask_out, "E343"),
+        (damage_volume, "E330"),
+        (lambda folder: None, "E301"),
+    ],
+)
+def test_what_does_not_fit_is_refused_without_a_name(
+    tmp_path: Path, write: Callable[[Path], None], code: str
+) -> None:
+    write(tmp_path)
+    with pytest.raises(DataError) as refused:
+        read(tmp_path)
+    assert refused.value.code == code
+    error: BaseException | None = refused.value
+    while error:
+        assert SECRET not in str(error)
+        error = error.__context__
+
+
+def test_a_folder_that_cannot_be_listed_is_refused_without_its_name(tmp_path: Path) -> None:
+    write_files(tmp_path)
+    (tmp_path / SECRET / "masks" / "again").symlink_to(tmp_path / SECRET)
+    table = tmp_path / "cases.csv"
+    table.write_text(f"image,mask\n{SECRET}/ct.nii.gz,{SECRET}/masks")
+    with pytest.raises(
+        DataError, match=r"E308 .*cases\.csv:2: one folder is reached twice"
+    ) as found:
+        Volumes(str(table), structures=NAMES).list_samples({}, 0)
+    assert SECRET not in str(found.value)
+
+
+@pytest.mark.parametrize(
+    ("keys", "problem"),
+    [
+        ({"structures": {}}, "no structures are named"),
+        ({"structures": {"liver": "("}}, "liver: is not a regular expression"),
+        ({"complete": ("liwer",)}, "liwer is not one of the structures; did you mean liver"),
+    ],
+)
+def test_structures_that_cannot_be_found_are_refused(
+    tmp_path: Path, keys: dict[str, Any], problem: str
+) -> None:
+    write_files(tmp_path)
+    with pytest.raises(DataError, match=r"E333 data\.structures") as refused:
+        Volumes(str(tmp_path), **{"structures": NAMES, **keys}).list_samples({}, 0)
+    assert problem in str(refused.value)
+
+
+def test_without_the_extra_one_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "find_spec", lambda name: None)
+    with pytest.raises(DataError, match=r'E344 .*pip install "p2pftl\[volumes\]"'):
+        Volumes("nowhere").list_samples({}, 0)
+
+
+def test_real_head_and_neck_volumes(real_data: Path, tmp_path: Path) -> None:
+    root = real_data / "volumes" / "openkbp"
+    if not root.is_dir():
+        pytest.skip("no volumes/openkbp in the real data")
+    with (root / "manifest.csv").open() as table:
+        rows = list(csv.DictReader(table))[:2]
+    names = "Brainstem SpinalCord RightParotid LeftParotid Esophagus Larynx Mandible"
+    structures = {name: str(number) for number, name in enumerate(names.split(), 1)}
+    manifest = tmp_path / "cases.csv"
+    lines = (f"ct/{row['patient']}.nii.gz,mask/{row['patient']}.nii.gz\n" for row in rows)
+    manifest.write_text("image,mask\n" + "".join(lines))
+    cohort = read(root, structures, manifest=str(manifest), spacing=(6, 6, 6))
+    for row, contoured, mask in zip(rows, cohort.contoured, cohort.masks, strict=True):
+        known = {name for name, found in zip(structures, contoured, strict=True) if found}
+        assert known == set(row["structures"].split())
+        brainstem, spinal_cord = (np.nonzero(mask == number)[0].mean() for number in (1, 2))
+        assert brainstem > spinal_cord  # from feet to head
+
+
+@pytest.mark.parametrize(
+    ("folder", "name", "spacing", "voxels"),
+    [
+        ("rtstruct", "ROI-1", (5, 0.488281, 0.488281), 1443),
+        ("dicom_seg", "Liver", (1, 0.810547, 0.810547), 107_098),
+    ],
+)
+def test_real_dicom_masks(
+    real_data: Path, tmp_path: Path, folder: str, name: str, spacing: Any, voxels: int
+) -> None:
+    root = real_data / "volumes" / folder
+    if not root.is_dir():
+        pytest.skip(f"no volumes/{folder} in the real data")
+    (tmp_path / "patient").mkdir()
+    for file in root.glob("*.dcm"):
+        if file.name.startswith(("ct_", "rt.", "liver")):
+            (tmp_path / "patient" / file.name).symlink_to(file.resolve())
+    (mask,) = read(tmp_path, {"structure": name}, spacing=spacing).masks
+    assert np.count_nonzero(mask) == voxels
+
+
+def test_a_real_series_with_a_nifti_mask(real_data: Path, tmp_path: Path) -> None:
+    root = real_data / "volumes" / "totalseg_example"
+    if not root.is_dir():
+        pytest.skip("no volumes/totalseg_example in the real data")
+    table = tmp_path / "cases.csv"
+    table.write_text("image,mask\ndicom,example_seg_dicom.nii.gz\n")
+    cohort = read(root, {"liver": "5"}, manifest=str(table), spacing=(5, 3, 3))
+    liver = cohort.volumes[0][cohort.masks[0] == 1]
+    assert liver.size > 1000
+    assert 40 < np.median(liver) < 130

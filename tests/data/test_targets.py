@@ -1,0 +1,125 @@
+"""Images that have several numbers instead of a class: from tables, and of the phantom."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from p2pftl.data.cohort import Shard, measure_target_scale
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.images import Images
+from p2pftl.errors import DataError
+from p2pftl.synthetic.anatomy.outlines import STRUCTURES
+from p2pftl.synthetic.sources.slices import PhantomSlices
+from p2pftl.synthetic.sources.volumes import PhantomVolumes
+from tests.data.ct_file import elements, write
+
+TABLE = "file,opacity,dose,note\n0,1,2.5,x\n1,0,,y\n2,,-1e3,z\n"
+
+
+def save_table(folder: Path, text: str, suffix: str) -> str:
+    head, *rows = text.splitlines()
+    rows = [row.replace(",", f"{suffix},", 1) for row in rows]
+    path = folder / "table.csv"
+    path.write_text("\n".join([head, *rows]))
+    return str(path)
+
+
+@pytest.fixture
+def pictures(tmp_path: Path) -> Path:
+    generator = np.random.default_rng(0)
+    for number in range(3):
+        pixels = generator.integers(0, 255, (32, 32)).astype(np.uint8)
+        Image.fromarray(pixels).save(tmp_path / f"{number}.png")
+    return tmp_path
+
+
+def test_a_table_has_a_column_for_each_value(pictures: Path) -> None:
+    manifest = save_table(pictures, TABLE, ".png")
+    source = Images(manifest=manifest, targets=("opacity", "dose"), size=32)
+    catalogue = source.list_samples({}, 0)
+    assert catalogue.classes == ("opacity", "dose")
+    assert catalogue.amounts == ("dose",)
+    assert [sample.targets for sample in catalogue.samples] == [(1, 2.5), (0, None), (None, -1000)]
+    cohort = source.read(catalogue.samples)
+    np.testing.assert_array_equal(cohort.targets, [[1, 2.5], [0, np.nan], [np.nan, -1000]])
+    assert cohort.target_names == ("opacity", "dose")
+
+
+def test_slices_of_dicom_have_them_too(tmp_path: Path) -> None:
+    for number in range(3):
+        write(tmp_path / f"{number}.dcm", elements(patient=str(number), instance=f"1.2.{number}"))
+    manifest = save_table(tmp_path, TABLE, ".dcm")
+    source = Dicom(str(tmp_path), manifest=manifest, targets=("dose",), size=32)
+    catalogue = source.list_samples({}, 0)
+    assert (catalogue.classes, catalogue.amounts) == (("dose",), ("dose",))
+    np.testing.assert_array_equal(
+        source.read(catalogue.samples).targets, [[2.5], [np.nan], [-1000]]
+    )
+    with pytest.raises(DataError, match="label: kernel and targets are both given"):
+        Dicom(str(tmp_path), label="kernel", manifest=manifest, targets=("dose",)).list_samples(
+            {}, 0
+        )
+
+
+@pytest.mark.parametrize(
+    ("targets", "problem"),
+    [
+        ("note", "table.csv:2: note: is not a number"),
+        ("tumour", "has no column tumour"),
+        ("empty", "column empty has no value"),
+    ],
+)
+def test_what_is_wrong_in_a_table_is_said(pictures: Path, targets: str, problem: str) -> None:
+    text = TABLE.replace("\n", ",\n").replace("note,", "note,empty")
+    with pytest.raises(DataError) as caught:
+        Images(manifest=save_table(pictures, text, ".png"), targets=(targets,)).list_samples({}, 0)
+    assert problem in str(caught.value)
+
+
+def test_targets_need_a_table(pictures: Path) -> None:
+    with pytest.raises(DataError, match=r"E333.*CSV table with the columns file,dose"):
+        Images(str(pictures), targets=("dose",)).list_samples({}, 0)
+
+
+def test_the_phantom_knows_what_a_slice_shows(phantoms: Path) -> None:
+    settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(phantoms)}
+    source = PhantomSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]
+    scanners = {"ct-01": Scanner()}
+    catalogue = source.list_samples(scanners, 1)
+    assert (len(catalogue.samples), catalogue.amounts) == (32, ("affected_lung",))
+    test = catalogue.samples[8:16]
+    shard = Shard(catalogue.samples[:8], (), test, own_test=test[:4])
+    (found,) = source.prepare({"ct-01": shard}, scanners, 1, lambda *_: None).values()
+    assert found.own_test == found.test[:4]
+    cohort = source.read(found.train)
+    volumes = PhantomVolumes(**settings, contoured=1.0)  # type: ignore[arg-type]
+    whole = Shard((volumes.list_samples(scanners, 1).samples[0],), (), ())
+    prepared = volumes.prepare({"ct-01": whole}, scanners, 1, lambda *_: None)["ct-01"]
+    truth = volumes.read(prepared.train)
+    assert np.array_equal(cohort.pixels, truth.volumes[0])
+    mask, liver = truth.masks[0], STRUCTURES.index("liver") + 1
+    assert np.array_equal(cohort.targets[:, 1] == 1, (mask == liver).sum((1, 2)) > 0)
+    lung, lesion = (mask == 1).sum((1, 2)), (mask == 2).sum((1, 2))
+    share = cohort.targets[:, 2]
+    np.testing.assert_allclose(
+        share, np.where(lung + lesion, 100 * lesion / (lung + lesion), np.nan), atol=1e-3
+    )
+    mean, deviation = measure_target_scale(found.train)
+    assert (mean, deviation) == (cohort.targets[:, 0].mean(), cohort.targets[:, 0].std() or 1)
+
+
+def test_a_site_does_not_know_what_it_did_not_contour(phantoms: Path) -> None:
+    source = PhantomSlices(patients=4, slices=8, size=32, contoured=0.4, cache=str(phantoms))
+    scanners = {f"ct-0{number}": Scanner() for number in (1, 2, 3)}
+    samples = source.list_samples(scanners, 1).samples
+    shards = {name: Shard(samples[:8], (), samples[8:16]) for name in scanners}
+    found = source.prepare(shards, scanners, 1, lambda *_: None)
+    known = [[value is not None for value in found[name].train[0].targets] for name in scanners]
+    assert all(map(any, zip(*known, strict=True)))
+    assert not all(map(all, known))
+    assert None not in found["ct-01"].test[0].targets

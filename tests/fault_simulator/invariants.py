@@ -1,0 +1,157 @@
+"""What must hold of the events of any run, whatever happened in it."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import pairwise
+
+import numpy as np
+
+from p2pftl import events
+from p2pftl.protocol.transport.messages import DISHONEST_CODES
+from p2pftl.runner.round_check import RoundCheck
+from p2pftl.world.incidents import CutLink, Partition
+from p2pftl.world.topology import CLOUD
+from tests.fault_simulator.scenario import FaultScenario
+from tests.fault_simulator.violation import InvariantViolation
+from tests.history import check_history
+from tests.toys import Outcome
+
+
+def check_events(outcome: Outcome, scenario: FaultScenario) -> None:
+    """Check the events of a whole run.
+
+    Raises:
+        InvariantViolation: for the first invariant that does not hold
+    """
+    checks = [
+        _find_disorder,
+        _find_missing_ends,
+        _find_missing_rounds,
+        _find_cut_crossings,
+        _find_wrong_sizes,
+        _find_false_accusations,
+        _find_unreached_rounds,
+    ]
+    for check in checks:
+        for problem in check(outcome, scenario):
+            raise InvariantViolation(problem)
+    for name, vector in outcome.vectors.items():
+        if not np.isfinite(vector).all():
+            raise InvariantViolation(f"the final model of {name} is not finite")
+    if not scenario.deaths:
+        if outcome.degraded:
+            raise InvariantViolation(f"degraded, but nothing has died: {outcome.degraded[0]}")
+        check_history(outcome, scenario.toy, saved_every=scenario.saved_every)
+
+
+def _find_disorder(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find events that are not in the order of time and participant."""
+    told = [event for event in outcome.events if not isinstance(event, events.StoppedEarly)]
+    for before, after in pairwise(told):
+        if (before.t, before.twin) > (after.t, after.twin) and (
+            before.t > after.t or not scenario.deaths
+        ):
+            yield f"{type(after).__name__} of {after.twin} at {after.t:.6g} s comes too late"
+
+
+def _find_missing_ends(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find twins that neither end all their rounds nor are named with a reason."""
+    ends: dict[str, list[events.Event]] = defaultdict(list)
+    for event in outcome.events:
+        if isinstance(event, events.TwinDone | events.TwinLost) and event.twin != CLOUD:
+            ends[event.twin].append(event)
+        if isinstance(event, events.Crashed):  # perhaps after its last round
+            ends[event.twin].clear()
+    rounds = min(
+        [scenario.toy.terms.rounds, *(one.rounds for one in outcome.of(events.StoppedEarly))]
+    )
+    for name in scenario.toy.terms.everyone:
+        if len(ends[name]) != 1:
+            yield f"{name} ends {len(ends[name])} times"
+            continue
+        [end] = ends[name]
+        if isinstance(end, events.TwinLost):
+            if not (scenario.deaths and end.reason):
+                yield f"{name} is lost without a reason"
+            continue
+        has_left = scenario.toy.world.next_up_time(name, end.t) == math.inf
+        if isinstance(end, events.TwinDone) and end.rounds < rounds and not has_left:
+            yield f"{name} ends after {end.rounds} of {rounds} rounds"
+
+
+def _find_missing_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find rounds that a twin repeats or leaves out without a reason.
+
+    A revived twin begins again after its saved state. With a synchronous pace a twin that was
+    offline or slow joins the round of others, who have sent a frame in it. Only the last round of a
+    twin may be left out: its state is saved before the round is reported.
+    """
+    completed: dict[str, int] = defaultdict(int)
+    has_gap: dict[str, bool] = {}
+    latest_sent = 0
+    for event in outcome.events:
+        if isinstance(event, events.FrameSent):
+            latest_sent = max(latest_sent, event.round)
+        if isinstance(event, events.Revived):
+            has_gap[event.twin] = event.round > completed[event.twin]
+            completed[event.twin] = event.round
+        if isinstance(event, events.RoundDone):
+            skipped = event.round - completed[event.twin]
+            joined = scenario.toy.terms.pace.lockstep and event.round <= latest_sent
+            if has_gap.get(event.twin):
+                yield f"{event.twin} goes on after a round that was not reported"
+            if skipped < 0 or (skipped and not joined):
+                yield f"{event.twin} ends round {event.round} after {completed[event.twin]} rounds"
+            completed[event.twin] = event.round + 1
+
+
+def _find_cut_crossings(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find frames that were on a link while it was cut."""
+    for event in outcome.events:
+        if isinstance(event, events.FrameHeard):
+            ends = {event.sender, event.twin}
+            # it may have been sent again, but no later than this
+            sent_at = event.t - scenario.toy.world.min_latency(event.sender, event.twin)
+            for incident in scenario.toy.world.incidents:
+                start, stop = incident.time_span()
+                if sent_at < stop and start <= event.t and _separates(incident, ends):
+                    yield f"a frame of {event.sender} reaches {event.twin} across a {incident.kind}"
+
+
+def _find_wrong_sizes(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find rounds whose size is not that of their frames."""
+    sent: dict[str, int] = defaultdict(int)
+    for event in outcome.events:
+        if isinstance(event, events.FrameSent):
+            sent[event.twin] += event.bytes
+        elif isinstance(event, events.Revived):
+            sent[event.twin] = 0
+        elif isinstance(event, events.RoundDone) and event.bytes_sent != sent.pop(event.twin, 0):
+            yield f"{event.twin} has not sent {event.bytes_sent} bytes in round {event.round}"
+
+
+def _find_false_accusations(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find frames that are refused as lies, although all participants are honest."""
+    for event in outcome.of(events.FrameRefused):
+        if event.code in DISHONEST_CODES:
+            yield f"{event.twin} calls {event.sender} a liar: {event.reason}"
+
+
+def _separates(incident: object, ends: set[str]) -> bool:
+    if isinstance(incident, CutLink):
+        return set(incident.link) == ends
+    if isinstance(incident, Partition):
+        [group] = incident.groups  # the cloud is on the side of the named group
+        return len(ends & {*group, CLOUD}) == 1
+    return False
+
+
+def _find_unreached_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find a skip that would be blamed on liars, although there are none."""
+    check = RoundCheck(frozenset())
+    for event in outcome.events:
+        check(event)
+    yield from check.reasons

@@ -1,0 +1,278 @@
+"""Draws a random small scenario, with its faults, from a seed."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import CLASSIFICATION_METRICS
+from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
+from p2pftl.rng import make_generator
+from p2pftl.scenario.schema import StopSection
+from p2pftl.strategies.aggregators import AgeWeighted, NeighbourhoodFedAvg, PushSum, WeightedMean
+from p2pftl.strategies.codecs import Dense, Half, Int8, TopK
+from p2pftl.strategies.gates import GainGate, MeasuringGate
+from p2pftl.strategies.keep import ReplaceOwn
+from p2pftl.strategies.mixing import Metropolis, Uniform
+from p2pftl.strategies.pace import Asynchronous, Synchronous
+from p2pftl.strategies.pairs import DisjointPairs
+from p2pftl.strategies.partners import AllNeighbours, Epidemic, NoPartners, RandomNeighbours
+from p2pftl.strategies.server.clustered import ClusteredFL
+from p2pftl.strategies.server.fedavg import FedAvg
+from p2pftl.strategies.server.ifca import IFCA
+from p2pftl.strategies.server.swarm_leader import SwarmLeader
+from p2pftl.world import topologies
+from p2pftl.world.incidents import (
+    Crash,
+    CutLink,
+    Incident,
+    Join,
+    Leave,
+    Outage,
+    Partition,
+    SlowLink,
+    SlowScanner,
+)
+from p2pftl.world.links import Link
+from p2pftl.world.timeline import check_incidents
+from p2pftl.world.topology import CLOUD, Topology
+from p2pftl.world.world import World
+from tests.fault_simulator.task import GoalTask
+from tests.toys import Toy
+
+
+@dataclass(frozen=True)
+class FaultScenario:
+    """A small run and the faults that no scenario can script.
+
+    Attributes:
+        seed: seed that everything was drawn from
+        toy: participants, protocol, links and scripted incidents
+        processes: names of the participants in each process
+        saved_every: number of rounds from one saved state to the next
+        deaths: largest number of processes that die unscripted
+        unrevivable: participants whose saved state cannot be read
+        stop: when the run ends early, None for never
+    """
+
+    seed: int
+    toy: Toy
+    processes: tuple[tuple[str, ...], ...]
+    saved_every: int
+    deaths: int
+    unrevivable: frozenset[str]
+    stop: StopSection | None
+
+    @property
+    def conserves_mass(self) -> bool:
+        """Whether the sum of all push-sum masses never changes: no process dies."""
+        crashes = any(isinstance(one, Crash) for one in self.toy.world.incidents)
+        return self.toy.terms.aggregator == PushSum() and not crashes and not self.deaths
+
+    @property
+    def conserves_mean(self) -> bool:
+        """Whether the sum of all models times their mass never changes, either."""
+        return self.conserves_mass and self.toy.rate == 0 and self.toy.terms.codec == Dense()
+
+    def describe(self) -> str:
+        """Return the scenario as text, one fact per line."""
+        settings, world = self.toy.terms, self.toy.world
+        facts = {
+            "topology": f"{world.topology.kind}, {len(settings.everyone)} twins",
+            "rounds": settings.rounds,
+            "aggregator": settings.aggregator,
+            "codec": settings.codec,
+            "mixing": settings.mixing,
+            "pace": settings.pace,
+            "partners": settings.partners,
+            "gate": settings.gate,
+            "cloud": settings.cloud and f"{self.toy.coordinator}, {settings.cloud}",
+            "evaluate": settings.evaluate,
+            "learning rate": self.toy.rate,
+            "speeds": {name: round(speed, 3) for name, speed in self.toy.speeds.items()},
+            "link": world.default_link,
+            "processes": " | ".join(" ".join(names) for names in self.processes),
+            "saved every": f"{self.saved_every} rounds",
+            "unscripted deaths": f"up to {self.deaths}",
+            "stop": self.stop,
+            "cannot be revived": ", ".join(sorted(self.unrevivable)) or None,
+        }
+        lines = [f"{name}: {fact}" for name, fact in facts.items() if fact is not None]
+        return "\n".join(lines + [f"incident: {one}" for one in world.incidents])
+
+
+def draw_scenario(seed: int) -> FaultScenario:
+    """Return the scenario of `seed`: always the same."""
+    generator = make_generator(seed, "simulation")
+    topology = _draw_topology(generator, seed)
+    rounds = int(generator.integers(2, 9))
+    policies = _draw_policies(generator)
+    cloud = None
+    if not policies["aggregator"].requires_every_update and generator.random() < 0.35:
+        every, wait, deadline = generator.integers(1, 4), *generator.uniform(0.1, 5.0, 2)
+        cloud = CloudSettings(int(every), float(wait), float(deadline))
+    settings = ProtocolSettings(
+        run="simulation",
+        seed=seed,
+        rounds=rounds,
+        everyone=topology.names,
+        cloud=cloud,
+        evaluate=int(generator.integers(1, 4)),
+        metrics=CLASSIFICATION_METRICS,
+        **policies,
+    )
+    incidents = _draw_incidents(generator, topology, cloud=cloud is not None, end=rounds * 0.9)
+    speeds = {name: float(2 ** generator.uniform(-2, 2)) for name in topology.names}
+    toy = Toy(
+        settings,
+        World(topology, _draw_link(generator), incidents, seed=seed),
+        rate=_choose(generator, [0.0, 0.0, 0.1, 0.5]),
+        speeds=speeds if generator.random() < 0.5 else {},
+        task=GoalTask,
+        coordinator=_choose(generator, [FedAvg(), IFCA(2), SwarmLeader(2), ClusteredFL(after=1)]),
+    )
+    deaths = int(generator.integers(1, 7)) if generator.random() < 0.4 else 0
+    unrevivable = _choose_some(generator, toy.names, 0.1) if deaths else ()
+    return FaultScenario(
+        seed,
+        toy,
+        _draw_processes(generator, toy),
+        int(generator.integers(1, 4)),
+        deaths,
+        frozenset(unrevivable),
+        StopSection("loss", 1, 0.5) if make_generator(seed, "stop").random() < 0.15 else None,
+    )
+
+
+def _draw_topology(generator: np.random.Generator, seed: int) -> Topology:
+    twins = int(generator.integers(2, 8))
+    policies: list[Any] = [
+        topologies.Ring(twins),
+        topologies.Complete(twins),
+        topologies.Star(twins),
+        topologies.Line(twins),
+        topologies.Grid(2, max(1, twins // 2)),
+        topologies.OnePeerExponential(twins),
+        topologies.Epidemic(2, 2 * (twins // 2) + 2),
+    ]
+    built: Topology = _choose(generator, policies).build(seed)
+    return built
+
+
+def _draw_policies(generator: np.random.Generator) -> Mapping[str, Any]:
+    """Return policies that a scenario file may combine."""
+    aggregator = _choose(
+        generator,
+        [WeightedMean(), WeightedMean(), AgeWeighted(), NeighbourhoodFedAvg(), ReplaceOwn()]
+        + 3 * [PushSum()],
+    )
+    codecs: list[Any] = [Dense(), Dense(), Half(), Int8(8)]
+    gates: list[Any] = 6 * [None] + [MeasuringGate()]
+    if not aggregator.requires_every_update:
+        codecs.append(TopK(0.3))
+        gates.append(GainGate(0.01))
+    deadline, staleness, power = generator.uniform(0.05, 8), generator.integers(4), 0.5
+    return {
+        "aggregator": aggregator,
+        "codec": _choose(generator, codecs),
+        "gate": _choose(generator, gates),
+        "mixing": _choose(generator, [Metropolis(), Uniform()]),
+        "pace": _choose(
+            generator, [Synchronous(float(deadline)), Asynchronous(int(staleness), power)]
+        ),
+        "partners": _choose(
+            generator,
+            3 * [AllNeighbours()]
+            + [NoPartners(), RandomNeighbours(1), RandomNeighbours(2), Epidemic(1), Epidemic(2)]
+            + [DisjointPairs()],
+        ),
+    }
+
+
+def _draw_link(generator: np.random.Generator) -> Link:
+    return Link(
+        latency=_choose(generator, [0.0, 0.001, 0.05, 0.05, 0.7]),
+        bandwidth=_choose(generator, [1e3, 1e7]),
+        jitter=_choose(generator, [0.0, 0.0, 0.1, 3.0]),
+        loss=_choose(generator, [0.0, 0.0, 0.1, 0.4]),
+        duplication=_choose(generator, [0.0, 0.0, 0.3]),
+        timeout=_choose(generator, [0.0, 5.0, 60.0]),
+    )
+
+
+def _draw_incidents(
+    generator: np.random.Generator, topology: Topology, *, cloud: bool, end: float
+) -> tuple[Incident, ...]:
+    """Return up to eight incidents before virtual time `end` that a scenario file may combine."""
+    names = (*topology.names, CLOUD) if cloud else topology.names
+    incidents: tuple[Incident, ...] = ()
+    for _ in range(int(generator.integers(0, 9)) if generator.random() < 0.8 else 0):
+        drawn = _draw_incident(generator, names, topology, end)
+        try:
+            check_incidents((*incidents, drawn), topology, cloud=cloud)
+        except ScenarioError:
+            continue
+        if not (isinstance(drawn, Crash) and _overlaps_crash(drawn, incidents)):
+            incidents = (*incidents, drawn)
+    return incidents
+
+
+def _draw_incident(
+    generator: np.random.Generator, names: Sequence[str], topology: Topology, end: float
+) -> Incident:
+    name = _choose(generator, names)
+    others = [*topology.possible_neighbours(name), CLOUD] if name != CLOUD else topology.names
+    link = (name, _choose(generator, others))
+    at = _round_time(generator.uniform(0, end))
+    length = _round_time(generator.exponential(end / 4)) + 0.01
+    until = None if generator.random() < 0.1 else at + length
+    factor = float(generator.integers(2, 20))
+    group = _choose_some(generator, topology.names, 0.5) or (topology.names[0],)
+    draws: list[Callable[[], Incident]] = [
+        lambda: Crash(name, at, length),
+        lambda: Crash(name, at, length),
+        lambda: Outage(name, at, until),
+        lambda: Partition((tuple(group),), at, until),
+        lambda: CutLink(link, at, until),
+        lambda: SlowLink(link, at, until, factor),
+        lambda: SlowScanner(name, at, until, factor),
+        lambda: Join(name, at),
+        lambda: Leave(name, at),
+    ]
+    return draws[int(generator.integers(len(draws)))]()
+
+
+def _overlaps_crash(crash: Crash, incidents: Sequence[Incident]) -> bool:
+    start, stop = crash.time_span()
+    others = [one for one in incidents if isinstance(one, Crash) and one.twin == crash.twin]
+    return any(start < other.time_span()[1] and other.at < stop for other in others)
+
+
+def _draw_processes(generator: np.random.Generator, toy: Toy) -> tuple[tuple[str, ...], ...]:
+    """Return who shares a process; the cloud and twins with scripted crashes have their own."""
+    alone = {CLOUD, *(one.twin for one in toy.world.incidents if isinstance(one, Crash))}
+    packed: dict[int, list[str]] = {}
+    size = int(generator.integers(1, 4))
+    for position, name in enumerate(name for name in toy.names if name not in alone):
+        packed.setdefault(position // size, []).append(name)
+    return (*map(tuple, packed.values()), *((name,) for name in toy.names if name in alone))
+
+
+def _choose(generator: np.random.Generator, options: Sequence[Any]) -> Any:
+    return options[int(generator.integers(len(options)))]
+
+
+def _choose_some(
+    generator: np.random.Generator, names: Sequence[str], share: float
+) -> tuple[str, ...]:
+    return tuple(name for name in names if generator.random() < share)
+
+
+def _round_time(seconds: float) -> float:
+    """Return a time on a grid, so that some things happen at the same instant."""
+    return math.ceil(seconds * 20) / 20

@@ -1,0 +1,116 @@
+"""Random scenarios with faults, the seeds that once found something, and proof that a fault of
+ours would be found.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.protocol.event_queue import EventQueue
+from p2pftl.protocol.interfaces import SharedModel
+from p2pftl.protocol.transport.mailbox import Mailbox, SeenFrames
+from p2pftl.simulation.lookahead import SafeTimes
+from p2pftl.strategies.aggregators import PushSum, WeightedMean
+from p2pftl.world.world import World
+from tests.fault_simulator.__main__ import explain_seed
+from tests.fault_simulator.simulate import check_seed
+
+FOUND = {
+    337: "a twin that died in its last round continued in the past of the others",
+    487: "a crash that was scripted for the time when its twin was dead came late",
+    510: "a frame of a process that died before it reported it was heard too late",
+    688: "what followed a scripted incident after the last round depended on the workers' order",
+    1121: "a twin that died again at once continued before its last revival",
+    1626: "the weights of a merge were above 1 if neighbours change between rounds",
+    6035: "a twin that died after its last round was revived before an incident that was past",
+    11382: "a run could not pause if it waited only for a scripted crash",
+    21996: "a twin that crashed in its last round, as scripted, sent frames into others' past",
+}
+
+
+@pytest.mark.parametrize("seed", FOUND)
+def test_what_a_seed_has_found_is_mended(seed: int) -> None:
+    assert check_seed(seed) is None, FOUND[seed]
+
+
+def test_all_invariants_hold_in_random_scenarios() -> None:
+    assert not [failure for seed in range(30) if (failure := check_seed(seed))]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(1000, 5000, 1000))
+def test_all_invariants_hold_in_many_random_scenarios(first: int) -> None:
+    assert not [failure for seed in range(first, first + 1000) if (failure := check_seed(seed))]
+
+
+# ---------------------------------------------------------------------- faults of ours are found
+
+
+def _lose_share(self: PushSum, own: SharedModel, fanout: int, failed: int) -> Any:
+    part = SharedModel(own.vector, own.age, own.mass / (fanout + 1))
+    return part, part
+
+
+def _merge_half(merge: Callable[..., Any]) -> Callable[..., Any]:
+    def merge_half(self: WeightedMean, own: SharedModel, updates: Any) -> Any:
+        merged, weights = merge(self, own, updates)
+        half = len(own.vector) // 2
+        vector = np.concatenate([merged.vector[:half], own.vector[half:]])
+        return SharedModel(vector, merged.age, merged.mass), weights
+
+    return merge_half
+
+
+def _forget_messages(self: EventQueue, saved: Any) -> None:
+    self.added, self.entries = saved["added"], []
+
+
+BREAKAGES = {
+    "mass is lost": (PushSum, "share", _lose_share, "push-sum mass"),
+    "half a model is merged": (
+        WeightedMean,
+        "merge",
+        _merge_half(WeightedMean.merge),
+        "not the mean",
+    ),
+    "duplicates are accepted": (
+        SeenFrames,
+        "__contains__",
+        lambda self, number: False,
+        "heard once|twice|a second update",
+    ),
+    "a cut is ignored": (World, "_find_link_failure", lambda *arguments: "", "across a"),
+    "nobody waits for a frame": (
+        SafeTimes,
+        "safe_time",
+        lambda *arguments: math.inf,
+        "too late|already",
+    ),
+    "a checkpoint is incomplete": (EventQueue, "restore_state", _forget_messages, "ends 0 times"),
+}
+
+
+@pytest.mark.parametrize("breakage", BREAKAGES)
+def test_a_broken_part_is_found(breakage: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, name, broken, message = BREAKAGES[breakage]
+    monkeypatch.setattr(owner, name, broken)
+    found = next(failure for seed in range(25, 225) if (failure := check_seed(seed)))
+    assert re.search(message, found.problem)
+
+
+def test_a_seed_alone_shows_its_scenario(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert explain_seed(3) == 0
+    assert "topology: " in capsys.readouterr().out
+    monkeypatch.setattr(Mailbox, "take", lambda self, wanted: 1 / 0)
+    assert explain_seed(3) == 1
+    shown = capsys.readouterr().out
+    assert "last events:" in shown
+    assert "ZeroDivisionError at" in shown

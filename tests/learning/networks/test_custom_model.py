@@ -1,0 +1,220 @@
+"""Any network as a classifier: it learns as the built-in ones do, or is refused with the reason."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.batched_heads import can_batch_heads
+from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, Recipe
+from p2pftl.learning.feature_cache import CachedFeatures
+from p2pftl.learning.metrics import score_model
+from p2pftl.learning.networks.backbones import BACKBONES
+from p2pftl.learning.networks.custom_model import (
+    CustomModel,
+    build_model,
+    check_embeddings,
+    find_layout,
+)
+from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.training import fit_model
+from p2pftl.learning.transfer import FedRep, Full, Head, Transfer
+from tests.learning.blobs import blobs
+
+prepare_torch()
+SIZE = 32
+COHORT = blobs(20)
+
+
+def compact(classes: int) -> nn.Module:
+    """The built-in network, built as users build theirs."""
+    return BACKBONES["compact"](classes).module
+
+
+def wrong(classes: int) -> nn.Module:
+    return classes  # type: ignore[return-value]
+
+
+class Tied(nn.Module):
+    """Two layers with the same weights, and a constant that the file of weights may replace."""
+
+    def __init__(self, num_classes: int) -> None:
+        super().__init__()
+        self.first = nn.Linear(SIZE, SIZE)
+        self.second = nn.Linear(SIZE, SIZE)
+        self.second.weight = self.first.weight
+        self.scale = nn.Parameter(torch.ones(()), requires_grad=False)
+        self.head = nn.Linear(SIZE, num_classes)
+
+    def forward(self, images: Tensor) -> Tensor:
+        rows = self.second(self.first(images.mean((1, 2))).relu()) * self.scale
+        return self.head(rows).log_softmax(1)  # type: ignore[no-any-return]
+
+
+class Several(nn.Module):
+    """Returns features beside the logits, and takes three channels."""
+
+    def __init__(self, n_classes: int, *, broken: bool = False, extra: int = 0) -> None:
+        super().__init__()
+        self.broken, self.conv = broken, nn.Conv2d(3, 4, 3)
+        self.head = nn.Linear(4, n_classes + extra)
+
+    def forward(self, images: Tensor) -> dict[str, Tensor]:
+        features = self.conv(images)
+        if self.broken:
+            raise ValueError("no\nsuch thing")
+        return {"features": features, "logits": self.head(features.mean((2, 3)))}
+
+
+def spec(name: str, weights: Path | None = None, **more: object) -> CustomModelSpec:
+    own = {key: more.pop(key) for key in ("output", "layers", "mean", "head") if key in more}
+    return CustomModelSpec(
+        backbone=f"{__name__}:{name}",
+        image_size=SIZE,
+        arguments=json.dumps(more),
+        weights=weights and str(weights),
+        **own,  # type: ignore[arg-type]
+    )
+
+
+def refusal(chosen: CustomModelSpec) -> str:
+    with pytest.raises(ScenarioError) as caught:
+        build_model(chosen, 2, 0)
+    assert "\n" not in str(caught.value)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("policy", [Full(), Head(), FedRep()], ids=lambda policy: type(policy))
+def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
+    built_in, custom = Model(ModelSpec(), 2, 1), build_model(spec("compact"), 2, 1)
+    start = built_in.layout.unflatten(built_in.to_vector())
+    results, scores = [], []
+    for model in (built_in, custom):
+        fit = fit_model(
+            model,
+            model.layout.flatten(start),
+            COHORT,
+            Recipe(lr=0.02, batch=8),
+            policy.plan(0, model.layout),
+            policy,
+            seed=7,
+            twin="ct-01",
+            round=0,
+            features=CachedFeatures(model, FeatureCache()),
+        )
+        results.append(model.layout.unflatten(fit.vector))
+        scores.append(score_model(model, fit.vector, COHORT, 2)["loss"])
+    for name, values in results[0].items():
+        np.testing.assert_allclose(results[1][name], values, rtol=1e-3, atol=1e-5)
+    assert scores[0] == pytest.approx(scores[1], rel=1e-4)
+
+
+def test_every_process_starts_with_the_same_values() -> None:
+    torch.manual_seed(5)
+    before = torch.get_rng_state()
+    first, second, other = (build_model(spec("compact"), 2, seed).to_vector() for seed in (1, 1, 2))
+    assert np.array_equal(first, second)
+    assert not np.array_equal(first, other)
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+def test_a_head_alone_learns_from_features_that_are_computed_once() -> None:
+    model = build_model(spec("compact"), 2, 1)
+    depth = model.layout.depth - 1
+    images = torch.rand(16, 1, SIZE, SIZE)
+    with torch.no_grad():
+        features = model.forward_until(images, depth)
+        assert torch.equal(model.forward_from(features, depth), model(images))
+    assert features.shape == (16, 192)
+    assert [model.nearest_cut(frozen) for frozen in (0, 2, depth)] == [0, 0, depth]
+    assert can_batch_heads(model)
+
+
+def test_a_network_that_computes_after_its_last_layer_is_run_as_a_whole() -> None:
+    model = build_model(spec("Tied"), 2, 1)
+    assert model.nearest_cut(model.layout.depth - 1) == 0
+    assert not can_batch_heads(model)
+    with pytest.raises(ScenarioError, match="output is that of a linear layer"):
+        check_embeddings(spec("Tied"), 2)
+    check_embeddings(spec("compact"), 2)
+
+
+def test_the_head_computes_in_32_bits() -> None:
+    fast = build_model(spec("compact"), 2, 1, Compute("bf16", "cpu"))
+    images = torch.rand(64, 1, SIZE, SIZE)
+    with torch.no_grad():
+        logits = fast(images)
+        exact = build_model(spec("compact"), 2, 1)(images)
+    assert logits.dtype == torch.float32
+    assert not torch.equal(logits, logits.bfloat16().float())
+    torch.testing.assert_close(logits, exact, atol=0.05, rtol=0.05)
+
+
+def test_weights_come_from_a_file_with_or_without_the_head(tmp_path: Path) -> None:
+    source = Tied(2)
+    state = {name: values.clone() for name, values in source.state_dict().items()}
+    state["scale"] = torch.tensor(3.0)
+    file = tmp_path / "w.safetensors"
+    save_file(state, file)
+    fresh = build_model(spec("Tied"), 2, 1)
+    for with_head in (False, True):
+        model = build_model(spec("Tied", file, head=with_head), 2, 1)
+        found, before = (item.layout.unflatten(item.to_vector()) for item in (model, fresh))
+        assert np.array_equal(found["first.weight"], state["first.weight"])
+        head = state["head.weight"].numpy() if with_head else before["head.weight"]
+        assert np.array_equal(found["head.weight"], head)
+        assert float(model.module.scale) == 3
+        assert model.module.second.weight is model.module.first.weight
+    del state["first.bias"]
+    save_file(state, file)
+    assert "missing first.bias" in refusal(spec("Tied", file))
+
+
+def test_a_grey_image_is_repeated_to_the_channels_of_the_network() -> None:
+    model = build_model(spec("Several", output="logits"), 2, 0)
+    assert model(torch.rand(5, 1, SIZE, SIZE)).shape == (5, 2)
+
+
+def test_outputs_that_exist_only_in_training_are_left_out() -> None:
+    name, arguments = "torchvision.models:googlenet", '{"init_weights": false}'
+    model = CustomModel(CustomModelSpec(backbone=name, arguments=arguments, image_size=SIZE), 2, 0)
+    model.set_trainable(model.layout.names)
+    assert isinstance(model.module(torch.rand(2, 3, SIZE, SIZE)), tuple)
+    assert model(torch.rand(2, 1, SIZE, SIZE)).shape == (2, 2)
+
+
+def test_what_is_wrong_with_a_network_is_said_with_its_line() -> None:
+    lines = Path(__file__).read_text().splitlines()
+    line = 1 + next(number for number, text in enumerate(lines) if "such thing" in text)
+    assert f"ValueError at test_custom_model.py:{line}: no such thing" in refusal(
+        spec("Several", broken=True)
+    )
+    assert "for example output: features" in refusal(spec("Several"))
+    assert "returns [2, 3] for 2 images, but the data have 2 classes" in refusal(
+        spec("Several", output="logits", extra=1)
+    )
+    assert "unexpected keyword argument 'widht'; its arguments are: classes" in refusal(
+        spec("compact", widht=3)
+    )
+    assert "did you mean compact?" in refusal(spec("compakt"))
+    assert "not a torch.nn.Module" in refusal(spec("wrong"))
+    assert "cannot be imported" in refusal(CustomModelSpec(backbone="p2pftl.nowhere:Net"))
+
+
+@pytest.mark.parametrize(("name", "key"), [("torch:load", "f"), ("torch.hub:load", "repo_or_dir")])
+def test_a_scenario_alone_cannot_run_any_function(name: str, key: str, tmp_path: Path) -> None:
+    arguments = json.dumps({key: str(tmp_path / "pickled"), "model": "a"})
+    assert "E140" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
+    assert "says it returns one" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
+
+
+def test_the_layout_is_that_of_the_model() -> None:
+    assert find_layout(spec("compact"), 3) == build_model(spec("compact"), 3, 5).layout
+    assert find_layout(ModelSpec(), 3) == Model(ModelSpec(), 3, 5).layout

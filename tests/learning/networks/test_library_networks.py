@@ -1,0 +1,80 @@
+"""Networks of MONAI, timm and torchvision: they are trained, or refused with the reason."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+import torch
+
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.networks.custom_model import build_model, build_task_network
+from p2pftl.learning.networks.flat_module import iterate_tensors
+
+PATCHES, ANSWER = torch.rand(2, 1, 16, 32, 32), torch.zeros(2, 3, 16, 32, 32)
+MONAI: dict[str, dict[str, Any]] = {
+    "UNETR": {
+        "in_channels": 1,
+        "img_size": [16, 32, 32],
+        "feature_size": 4,
+        "hidden_size": 24,
+        "mlp_dim": 24,
+        "num_heads": 2,
+    },
+    "DynUNet": {
+        "spatial_dims": 3,
+        "in_channels": 1,
+        "kernel_size": [3, 3, 3, 3],
+        "strides": [1, 2, 2, 2],
+        "upsample_kernel_size": [2, 2, 2],
+        "filters": [4, 8, 8, 8],
+        "deep_supervision": True,
+        "deep_supr_num": 2,
+    },
+    "SegResNetDS": {"spatial_dims": 3, "in_channels": 1, "init_filters": 8, "dsdepth": 2},
+    "BasicUNetPlusPlus": {"spatial_dims": 3, "in_channels": 1, "features": [4, 4, 8, 8, 8, 4]},
+}
+
+
+def name(use: str, **arguments: object) -> CustomModelSpec:
+    return CustomModelSpec(use, arguments=json.dumps(arguments), image_size=64)
+
+
+@pytest.mark.parametrize("network", MONAI)
+def test_networks_of_monai_segment_volumes(network: str) -> None:
+    pytest.importorskip("monai")
+    if network == "UNETR":
+        pytest.importorskip("einops")
+    flat = build_task_network(
+        name(f"monai.networks.nets:{network}", **MONAI[network]), PATCHES, ANSWER
+    )
+    flat.set_trainable(flat.layout.names)
+    sum(part.square().mean() for part in iterate_tensors(flat.module(PATCHES))).backward()  # type: ignore[union-attr]
+    assert bool(flat.grad.abs().sum() > 0)
+    flat.freeze()
+    assert flat.module(PATCHES).shape == ANSWER.shape
+
+
+def test_patches_that_are_too_small_are_refused_with_the_reason() -> None:
+    pytest.importorskip("monai")
+    spec = name("monai.networks.nets:SwinUNETR", in_channels=1, feature_size=12)
+    with pytest.raises(ScenarioError, match=r"E140.* larger or other sides may suit it"):
+        build_task_network(spec, torch.rand(2, 1, 32, 32, 32), torch.zeros(2, 3, 32, 32, 32))
+
+
+def test_networks_of_timm_classify_images() -> None:
+    pytest.importorskip("timm")
+    spec = name("timm:create_model", model_name="test_vit", img_size=64, in_chans=1)
+    assert build_model(spec, 3, 0)(torch.rand(2, 1, 64, 64)).shape == (2, 3)
+
+
+def test_a_network_that_classifies_videos_is_refused_for_masks() -> None:
+    with pytest.raises(ScenarioError, match=r"E140.* returns \[2, 3\] for images"):
+        build_task_network(name("torchvision.models.video:r3d_18"), PATCHES, ANSWER)
+
+
+def test_a_network_for_videos_is_refused_for_images() -> None:
+    with pytest.raises(ScenarioError, match=r"E140.* this one is for 3"):
+        build_model(name("torchvision.models.video:r3d_18"), 2, 0)

@@ -1,0 +1,176 @@
+"""What is handed out works: the site, and wheel and sdist far from the checkout."""
+
+from __future__ import annotations
+
+import csv
+import os
+import re
+import shlex
+import subprocess
+import sys
+import sysconfig
+import tarfile
+import venv
+import zipfile
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+
+import numpy as np
+import pytest
+import yaml
+from packaging.requirements import Requirement
+from PIL import Image
+
+import p2pftl
+from p2pftl.scenario.schema import build_json_schema
+
+ROOT = Path(__file__).parents[2]
+
+
+def run_program(
+    *words: object, folder: Path, succeeds: bool = True
+) -> subprocess.CompletedProcess[str]:
+    environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    result = subprocess.run(
+        list(map(str, words)), cwd=folder, env=environment, capture_output=True, text=True
+    )
+    assert (result.returncode == 0) == succeeds, result.stdout + result.stderr
+    return result
+
+
+def test_the_citation_names_this_version() -> None:
+    assert yaml.safe_load((ROOT / "CITATION.cff").read_text())["version"] == p2pftl.__version__
+
+
+@pytest.fixture(scope="module")
+def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The sdist, and the wheel built from it, as by `make dist`."""
+    folder = tmp_path_factory.mktemp("dist")
+    run_program(sys.executable, "-m", "build", "--outdir", folder, folder=ROOT)
+    return folder
+
+
+def link_dependencies(folder: Path) -> None:
+    """Link what pip would install with p2pftl into `folder`: no extras, no tools of developers."""
+    folder.mkdir()
+    waiting, seen = [Requirement("p2pftl")], set()
+    while waiting:
+        wanted = waiting.pop()
+        installed = metadata.distribution(wanted.name)
+        for needed in map(Requirement, installed.requires or ()):
+            extras = [{"extra": extra} for extra in ("", *wanted.extras)]
+            if needed not in seen and (
+                not needed.marker or any(map(needed.marker.evaluate, extras))
+            ):
+                seen.add(needed)
+                waiting.append(needed)
+        if wanted.name != "p2pftl":
+            for name in {file.parts[0] for file in installed.files} - {"..", "__pycache__"}:
+                with suppress(FileExistsError):  # a namespace that several packages share
+                    (folder / name).symlink_to(installed.locate_file(name))
+
+
+def install_package(package: Path, folder: Path) -> Path:
+    """Install into an empty venv, and return its `p2pftl`.
+
+    To spare 6 GB the dependencies are not installed again: the venv sees ours through a .pth file.
+    """
+    venv.create(folder, symlinks=True)
+    packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
+    link_dependencies(folder / "dependencies")
+    (packages / "dependencies.pth").write_text(str(folder / "dependencies"))
+    python = folder / "bin/python"
+    pip = (sys.executable, "-m", "pip", "--python", python)
+    run_program(*pip, "install", "--no-deps", package, folder=folder)
+    run_program(*pip, "check", folder=folder)
+    run_program(python, "-c", "import pytest", folder=folder, succeeds=False)
+    found = run_program(python, "-c", "import p2pftl; print(p2pftl.__file__)", folder=folder)
+    assert Path(found.stdout.strip()).is_relative_to(packages)
+    return folder / "bin/p2pftl"
+
+
+def write_pictures(folder: Path, count: int, spot: bool) -> None:
+    folder.mkdir(parents=True)
+    generator = np.random.default_rng([count, spot])
+    for number in range(count):
+        pixels = generator.integers(0, 100, (40, 48), np.uint8)
+        pixels[10:30, 10:30] += np.uint8(150 * spot)
+        Image.fromarray(pixels).save(folder / f"{number}.png")
+
+
+@pytest.mark.slow
+def test_the_wheel_holds_every_file_of_the_package(dist: Path) -> None:
+    files = (ROOT / "p2pftl").rglob("*.*")
+    expected = {str(file.relative_to(ROOT)) for file in files if "__pycache__" not in file.parts}
+    with zipfile.ZipFile(next(dist.glob("*.whl"))) as wheel:
+        assert {name for name in wheel.namelist() if ".dist-info/" not in name} == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pattern", ["*.whl", "*.tar.gz"])
+def test_the_tutorial_runs_from_the_package(dist: Path, tmp_path: Path, pattern: str) -> None:
+    program = install_package(next(dist.glob(pattern)), tmp_path / "env")
+    for name in ("plain", "spot"):
+        write_pictures(tmp_path / "pictures" / name, 60, name == "spot")
+        write_pictures(tmp_path / "new" / name, 2, name == "spot")
+    for line in re.findall(r"^p2pftl (.*)$", (ROOT / "docs/tutorial.md").read_text(), re.MULTILINE):
+        shorter = " --executor local --set data.size=32" if line.startswith("run") else ""
+        run_program(program, *shlex.split(line + shorter), folder=tmp_path)
+    answers = list(csv.DictReader((tmp_path / "answers.csv").read_text().splitlines()))
+    assert [row["prediction"] for row in answers] == ["plain", "plain", "spot", "spot"]
+    assert (tmp_path / "runs/unequal/report.html").is_file()
+
+
+def list_keys(schema: object) -> Iterator[str]:
+    if isinstance(schema, dict):
+        yield from schema.get("properties", ())
+    if isinstance(schema, dict | list):
+        for part in schema.values() if isinstance(schema, dict) else schema:
+            yield from list_keys(part)
+
+
+@pytest.fixture
+def source(dist: Path, tmp_path: Path) -> Path:
+    """The unpacked sdist, to build the site in."""
+    pytest.importorskip("mkdocs", reason='needs pip install "p2pftl[docs]"')
+    with tarfile.open(next(dist.glob("*.tar.gz"))) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        archive.extractall(tmp_path)
+    return tmp_path / f"p2pftl-{p2pftl.__version__}"
+
+
+@pytest.mark.slow
+def test_the_site_is_whole_and_loads_nothing_from_the_internet(source: Path) -> None:
+    (source / "docs/unlisted.md").write_text("# Not in the navigation\n[a folder](../topologies)")
+    run_program(sys.executable, "-m", "mkdocs", "build", folder=source)
+    site = source / "site"
+    for page in site.rglob("*.html"):
+        text = page.read_text()
+        assert not re.search(r'<(?!a )\w+ [^>]*(src|href)="(https?:)?//', text), page
+        assert "```" not in text or "repository" in page.parts, page
+    for sheet in site.rglob("*.css"):
+        assert not re.search(r"""(url\(|@import )["']?(https?:)?//""", sheet.read_text()), sheet
+    for page, expected in {
+        "api.html": 'id="p2pftl.api.Model.predict"',
+        "scenario-keys.html": "learning rate in the first round",
+        "error-messages.html": "exists already; choose another name",
+        "own-aggregator.html": "centred clipping",
+        "words.html": "<td>client</td>",
+        "repository/topologies/ring-8.yaml.html": "ring",
+    }.items():
+        assert expected in (site / page).read_text(), page
+    codes = re.findall(r"^\| (E\d+)", (ROOT / "docs/errors.md").read_text(), re.MULTILINE)
+    assert re.findall(r'<h2 id="e\d+">(E\d+)', (site / "error-messages.html").read_text()) == codes
+    keys = re.findall(r"<dt><code>(\w+)", (site / "scenario-keys.html").read_text())
+    assert set(keys) >= set(list_keys(build_json_schema())) - {"use", "kind"}
+
+
+@pytest.mark.slow
+def test_a_broken_link_stops_the_site(source: Path) -> None:
+    targets = ["nowhere.md", "data.md#no-anchor", "../examples/gone.py", "../README.md#missing"]
+    (source / "docs/broken.md").write_text("\n".join(f"[a]({target})" for target in targets))
+    result = run_program(sys.executable, "-m", "mkdocs", "build", folder=source, succeeds=False)
+    for word in ("nowhere.md", "#no-anchor", "gone.py", "#missing"):
+        assert re.search(f"WARNING.*{word}", result.stderr), result.stderr

@@ -1,0 +1,85 @@
+"""Every shipped scenario is valid, and every one whose data are here compiles."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import pytest
+
+from p2pftl.errors import DataError, ScenarioError
+from p2pftl.scanner.simulator.device import SimulatedScanner
+from p2pftl.scenario.checks.devices import convert_device_faults
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import compile_plan
+
+ROOT = Path(__file__).parents[2]
+SCENARIOS = sorted((ROOT / "scenarios").rglob("*.yaml"))
+FAR = {"E101", "E127", "E301"}
+
+
+@pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
+def test_a_shipped_scenario_is_valid_and_compiles_into_a_plan(path: Path) -> None:
+    try:
+        plan = compile_plan(load_scenario(path))
+    except (ScenarioError, DataError) as error:
+        if path.stem.startswith(("real-", "full", "stage-1-ct")) and error.code in FAR:
+            pytest.skip(f"{path.name} needs data that are not here ({error.code})")
+        raise
+    facts = plan.facts()
+    assert math.isfinite(facts["predicted"]["virtual_seconds"])
+    assert set(facts["twins"]) == set(plan.topology.names)
+    for shard in plan.shards.values():
+        train, validation, test = (
+            {sample.patient for sample in part}
+            for part in (shard.train, shard.validation, shard.test)
+        )
+        assert not train & validation
+        assert not (train | validation) & test
+
+
+@pytest.mark.parametrize("variant", ["local", "fedavg", "unguarded"])
+def test_the_night_shift_has_its_baselines(variant: str) -> None:
+    scenario = load_scenario(ROOT / "scenarios" / "night-shift.yaml", variant=variant)
+    assert scenario.name == f"night-shift-{variant}"
+    assert (scenario.cloud is None) == (variant == "local")
+    assert scenario.device is not None
+    assert (scenario.device.day_s, scenario.device.quarantine) == (10, variant != "unguarded")
+
+
+def test_the_drifting_scanner_of_the_night_shift_is_found_and_serviced_in_time() -> None:
+    plan = compile_plan(load_scenario(ROOT / "scenarios" / "night-shift.yaml"))
+    section = plan.scenario.device
+    assert section is not None
+    scanner = plan.scanners["ct-07"]
+    befalls = convert_device_faults(plan.world.device_faults("ct-07"), section)
+    device = SimulatedScanner.new(
+        "ct-07",
+        seed=plan.scenario.seed,
+        scanner=scanner,
+        config=section.build_simulation_config(scanner),
+        scheduled_faults=befalls,
+    )
+    device.advance(-1.0)
+    assert device.log.state.lifecycle == "active"
+    device.advance(200.0)
+    moves = [
+        (entry.fact.t, entry.fact.data["to"])
+        for entry in device.log.entries
+        if entry.fact.kind == "lifecycle" and entry.fact.t >= 0
+    ]
+    assert [to for _, to in moves][:4] == ["quarantined", "maintenance", "verifying", "active"]
+    assert (
+        40
+        < moves[0][0]
+        < moves[3][0]
+        < 20 * plan.scenario.fit.seconds_per_sample * 8 * 12 / scanner.speed
+    )
+
+
+def test_the_quickstart_is_the_run_the_readme_tells_of() -> None:
+    plan = compile_plan(load_scenario(ROOT / "scenarios" / "quickstart.yaml"))
+    kinds = {(row["kind"], row["twins"][0]) for row in plan.world.timeline()}
+    assert len(plan.topology.names) == 8
+    assert plan.scenario.control
+    assert {("outage", "cloud"), ("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds

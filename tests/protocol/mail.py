@@ -1,0 +1,92 @@
+"""A frame from ct-02 to ct-01 over the toy layout, and its receiver."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import msgpack
+import numpy as np
+
+from p2pftl.params import Vector
+from p2pftl.protocol.interfaces import DeviceStatus
+from p2pftl.protocol.transport.mailbox import Mailbox
+from p2pftl.protocol.transport.messages import (
+    FRAME_KINDS,
+    FRAME_MAGIC,
+    FRAME_PREFIX,
+    FRAME_VERSION,
+    FrameExpectation,
+    FrameHeader,
+    hash_payload,
+    header_to_dict,
+    pack_frame_header,
+)
+from p2pftl.strategies.codecs import Dense
+from tests.toys import LAYOUT
+
+WHOLE = ((0, LAYOUT.size),)
+PART = np.linspace(-1, 1, LAYOUT.size, dtype=np.float32)
+SIGNS = DeviceStatus((1.7, 0.35, 0.5, 0.4, 6.0, 0.2), 0.5, "warn", "standard")
+EXPECTED = FrameExpectation(
+    "run",
+    "ct-01",
+    frozenset({"ct-01", "ct-02", "ct-03"}),
+    dict.fromkeys(FRAME_KINDS, Dense()),
+    LAYOUT,
+)
+
+
+def header(part: Vector = PART, **changes: Any) -> FrameHeader:
+    made = FrameHeader(
+        run="run",
+        kind="update",
+        sender="ct-02",
+        incarnation=1,
+        receiver="ct-01",
+        round=3,
+        seq=7,
+        codec="Dense",
+        layout=LAYOUT.digest,
+        ranges=WHOLE,
+        samples=10,
+        age=2.0,
+        mass=1.0,
+        degree=2,
+        closes=9.0,
+        last_merged=-1,
+        sent_at=4.0,
+        reply_to=-1,
+        device_status=SIGNS,
+        sha256=hash_payload(Dense().encode(part)),
+    )
+    return replace(made, **changes)
+
+
+def frame(part: Vector = PART, **changes: Any) -> tuple[bytes, memoryview]:
+    """Head and payload, as they would arrive."""
+    payload = Dense().encode(part)
+    return pack_frame_header(header(part, **changes), payload), payload.data
+
+
+def wrapped(
+    body: bytes,
+    size: int,
+    *,
+    magic: bytes = FRAME_MAGIC,
+    version: int = FRAME_VERSION,
+    said: int | None = None,
+) -> bytes:
+    """A head around any header bytes."""
+    return FRAME_PREFIX.pack(magic, version, len(body) if said is None else said, size) + body
+
+
+def altered(change: Callable[[dict[str, Any]], Mapping[Any, Any]]) -> tuple[bytes, memoryview]:
+    """The good frame with its header map changed, correctly packed."""
+    payload = Dense().encode(PART)
+    return wrapped(msgpack.packb(change(header_to_dict(header()))), payload.nbytes), payload.data
+
+
+def mailbox() -> Mailbox:
+    return Mailbox(EXPECTED)

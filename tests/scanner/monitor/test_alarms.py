@@ -1,0 +1,343 @@
+"""Alarms of watched scanners: raised when they should be, heard once, and never in the way."""
+
+from __future__ import annotations
+
+import json
+import os
+import queue
+import shlex
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from p2pftl.errors import UsageError
+from p2pftl.scanner.monitor import alarm_dispatch
+from p2pftl.scanner.monitor.alarm_channels import AlarmChannel, create_alarm_channels
+from p2pftl.scanner.monitor.alarm_dispatch import ALARMS_FILE, AlarmDispatcher
+from p2pftl.scanner.monitor.alarms import Alarm
+from p2pftl.scanner.monitor.ingest import DicomIngest
+from p2pftl.scanner.monitor.service import record_service
+from p2pftl.scanner.monitor.watch import watch_folder
+from p2pftl.scanner.qa import lifecycle
+from p2pftl.scanner.qa import update as qa_update
+from p2pftl.scanner.qa.lifecycle import LifecycleTransition
+from p2pftl.scanner.qa.limits import QaProtocol
+from p2pftl.scanner.qa.protocol_charts import PhantomScan, record_phantom_scan
+from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.scanner.state.text_view import load_twin_log
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+from tests.cli.scanner.test_commands import run_twin_command
+from tests.data.ct_file import SECRET
+from tests.scanner.monitor.test_phantoms import QUICK, at, phantom, took
+
+WATER = {"sd": 5.0, "unif": 0.3, "air": -1000.0, "ring": 0.2, "mtf50": 0.5, "nps_f": 0.35}
+WAIT_S = 30.0
+
+
+def scan(log: DeviceLog, day: float, mean: float = 0.0, kvp: float = 120.0) -> None:
+    protocol = QaProtocol(kvp, "STANDARD", "standard", 5.0, diameter_cm=20)
+    record_phantom_scan(log, PhantomScan(protocol, at(day), 1, {**WATER, "mean": mean}), QUICK, ())
+
+
+def make_log(*means: float, name: str = "ge-1") -> DeviceLog:
+    """A real scanner with one phantom a day from 1 February 2024 on."""
+    log = DeviceLog.create(name, at(0), source="header")
+    for day, mean in enumerate(means):
+        scan(log, day, mean)
+    return log
+
+
+def dispatch(out: Path, *logs: DeviceLog, **receivers: Any) -> list[str]:
+    """The lines of one process that starts, sees these logs and ends."""
+    lines: list[str] = []
+    with AlarmDispatcher(out, create_alarm_channels(**receivers), lines.append) as dispatcher:
+        dispatcher.update({log.state.name: log for log in logs})
+    return lines
+
+
+def read_kinds(file: Path) -> list[str]:
+    return [json.loads(line)["kind"] for line in file.read_text().splitlines()]
+
+
+@contextmanager
+def serve_webhook(status: int) -> Iterator[tuple[str, list[dict[str, str]]]]:
+    posts: list[dict[str, str]] = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            assert self.headers["Content-Type"] == "application/json"
+            posts.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            self.send_response(status)
+            self.send_header("Location", "/login")
+            self.end_headers()
+
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}/{SECRET}", posts
+        finally:
+            server.shutdown()
+
+
+def test_each_turn_in_the_life_of_a_scanner_is_said_once(tmp_path: Path) -> None:
+    log, lines = make_log(0, 0, 0), list[str]()
+    dispatcher = AlarmDispatcher(tmp_path, [], lines.append)
+
+    def take_news() -> str:
+        lines.clear()
+        dispatcher.update({"ge-1": log})
+        return "\n".join(lines)
+
+    assert take_news() == ""
+    scan(log, 3, 3.5)
+    assert take_news().startswith("ge-1: WARNING, HU above baseline at 120 kV; since 2024-02-04")
+    scan(log, 3.25)
+    assert take_news().startswith("ge-1: OK, the phantom passes again; since 2024-02-04 06:00")
+    for day in (6, 7):
+        qa_update.record_overdue_phantom(log, at(day), SECONDS_PER_DAY, QUICK)
+    assert take_news() == "ge-1: STALE, no new phantom; since 2024-02-04 06:00"
+    scan(log, 8)
+    assert take_news() == "ge-1: OK, phantoms arrive again; since 2024-02-09 00:00"
+    scan(log, 9, 8.0)
+    assert take_news() == (
+        "ge-1: QUARANTINED, water +8.0 HU at 120 kV, allowed 5; since 2024-02-10 00:00;"
+        " images from 2024-02-09 00:00 on are in doubt"
+    )
+    for day, mean in ((10, 8.0), (11, 0.0)):  # neither changes what the staff must do
+        scan(log, day, mean)
+        assert take_news() == ""
+    lifecycle.record_transition(log, at(12), LifecycleTransition("maintenance", ""))
+    lifecycle.record_maintenance(log, at(12), "water_cal")
+    lifecycle.record_transition(log, at(12), LifecycleTransition("verifying", ""))
+    assert take_news().startswith("ge-1: VERIFYING, serviced after water +8.0 HU")
+    for day in (13, 14):
+        scan(log, day)
+        assert take_news() == ""
+    scan(log, 15)
+    assert take_news() == "ge-1: OK, back in service; since 2024-02-16 00:00"
+
+
+def test_a_second_protocol_that_fails_in_a_quarantine_is_an_alarm_once(tmp_path: Path) -> None:
+    log, file = make_log(0, 0, 0, 8.0), tmp_path / "alarms.jsonl"
+    dispatch(tmp_path, log, file=file)
+    scan(log, 4, -15.0, kvp=80.0)
+    assert dispatch(tmp_path, log, file=file)[1] == (
+        "ge-1: FAILED, water -15.0 HU at 80 kV, allowed 5; since 2024-02-05 00:00;"
+        " the scanner is in quarantine already"
+    )
+    scan(log, 5, -16.0, kvp=80.0)
+    scan(log, 5, 9.0)
+    dispatch(tmp_path, log, file=file)
+    assert read_kinds(file) == ["quarantined", "failed"]
+    lifecycle.record_transition(log, at(6), LifecycleTransition("maintenance", ""))
+    lifecycle.record_maintenance(log, at(6), "water_cal")
+    lifecycle.record_transition(log, at(6), LifecycleTransition("verifying", ""))
+    for day in (7, 8, 9):
+        scan(log, day)
+        scan(log, day, kvp=80.0)
+    dispatch(tmp_path, log, file=file)
+    assert read_kinds(file)[2:] == ["ok", "ok"]
+
+
+def test_a_failing_phantom_that_comes_late_is_an_alarm_until_a_later_one_passes(
+    tmp_path: Path,
+) -> None:
+    def deliver(*scans: tuple[int, float]) -> list[str]:
+        paths = [path for day, hu in scans for path in phantom(tmp_path / "in", day, hu)]
+        now = at(max([3, *(day for day, _ in scans)]) + 0.5)
+        assert took(tmp_path / "out", paths, now).lifecycle != "quarantined"
+        return dispatch(tmp_path, load_twin_log(tmp_path / "out", "siemens-1"))
+
+    assert deliver((2, 0.0)) + deliver((0, 0.0)) == []
+    (line,) = deliver((1, 12.0), (3, 0.0))
+    assert line.startswith("siemens-1: FAILED, water +1")
+    assert "since 2024-02-02 07:00; this phantom (120 kV" in line
+    assert deliver()[0].startswith("siemens-1: still failed")
+    assert deliver((4, 0.0))[0].startswith("siemens-1: OK, a phantom after the late one passes")
+
+
+def test_an_overdue_phantom_does_not_hide_a_warning_and_what_is_over_is_not_raised(
+    tmp_path: Path,
+) -> None:
+    warned, cleared = make_log(0, 0, 0, 3.5), make_log(0, 0, 0, 3.5, name="ge-2")
+    scan(cleared, 3.25)
+    qa_update.record_overdue_phantom(warned, at(9), SECONDS_PER_DAY, QUICK)
+    lines = dispatch(tmp_path, warned, cleared)
+    assert [line.split(",")[0] for line in lines] == ["ge-1: WARNING", "ge-1: STALE"]
+
+
+def test_a_warning_is_cleared_by_its_own_protocol_only(tmp_path: Path) -> None:
+    log = make_log(0, 0, 0, 3.5)
+    assert "WARNING" in dispatch(tmp_path, log)[0]
+    scan(log, 3.25, kvp=80.0)
+    assert [line.split(",")[0] for line in dispatch(tmp_path, log)] == ["ge-1: still warning"]
+    scan(log, 9, kvp=80.0)  # the warning lapses, but nothing has passed
+    assert dispatch(tmp_path, log) == []
+
+
+def test_command_file_and_webhook_get_the_same_alarm_once_across_restarts(tmp_path: Path) -> None:
+    log, file, heard = make_log(0, 8), tmp_path / "alarms.jsonl", tmp_path / "heard"
+    command = f'(cat; echo "$P2PFTL_ALARM_SCANNER $P2PFTL_ALARM_KIND") >> {shlex.quote(str(heard))}'
+    with serve_webhook(200) as (address, posts):
+        (line,) = dispatch(tmp_path, log, command=command, file=file)
+        for _ in range(2):  # the webhook is new, and gets what is open
+            (again,) = dispatch(tmp_path, log, command=command, file=file, webhook=address)
+    assert again == line.replace("QUARANTINED", "still quarantined")
+    assert heard.read_text() == file.read_text() + "ge-1 quarantined\n"
+    assert posts == [json.loads(file.read_text())]
+    assert (posts[0]["text"], posts[0]["since"]) == (line, "2024-02-02 00:00")
+    assert SECRET not in (tmp_path / ALARMS_FILE).read_text()
+
+
+@pytest.mark.parametrize("status", [500, 302])
+def test_a_webhook_that_refuses_is_said_without_its_address(tmp_path: Path, status: int) -> None:
+    with serve_webhook(status) as (address, _):
+        refused = dispatch(tmp_path, make_log(8), webhook=address)[-1]
+    gone = dispatch(tmp_path, make_log(8), webhook=address)[-1]
+    assert refused.startswith(f"--alarm-webhook failed: HTTP status {status}; the alarm of ge-1")
+    assert gone.startswith("--alarm-webhook failed: Connection refused")
+    assert SECRET not in refused + gone
+
+
+def test_an_alarm_that_was_not_delivered_is_sent_at_the_next_start(tmp_path: Path) -> None:
+    folder = tmp_path / "later"
+    command = f"cat >> {shlex.quote(str(folder / 'heard'))} || exit 7"
+    assert "--on-alarm failed: exit code 7" in dispatch(tmp_path, make_log(8), command=command)[-1]
+    folder.mkdir()
+    dispatch(tmp_path, make_log(8), command=command)
+    assert read_kinds(folder / "heard") == ["quarantined"]
+
+
+def test_receivers_that_hang_are_ended_and_waited_for_once(tmp_path: Path) -> None:
+    logs = [make_log(8, name=f"ge-{number}") for number in (1, 2, 3)]
+    pids = tmp_path / "pids"
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        lines = dispatch(
+            tmp_path,
+            *logs,
+            command=f"sleep 600 & echo $! >> {shlex.quote(str(pids))}; wait",
+            file=pipe,
+            webhook=f"http://127.0.0.1:{silent.getsockname()[1]}/",
+            timeout=1.0,
+        )
+    assert json.loads(pipe.read_text())["scanner"] == "ge-1"  # lets the thread end
+    assert sum("failed: timed out" in line for line in lines) == 9
+    (pid,) = map(int, pids.read_text().split())
+    children = [process for process in psutil.process_iter(["status"]) if process.pid == pid]
+    assert all(child.info["status"] == psutil.STATUS_ZOMBIE for child in children)
+
+
+def test_a_running_watch_raises_an_alarm_and_goes_on_while_a_receiver_hangs_and_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(alarm_dispatch, "FIRST_RETRY_S", 0.01)
+    lines, attempts = queue.Queue[str](), queue.Queue[Alarm]()
+    release, stop, answers = threading.Event(), threading.Event(), ["", "busy"]
+
+    def send(alarm: Alarm) -> str:
+        attempts.put(alarm)
+        release.wait(WAIT_S)
+        return answers.pop()
+
+    def wait_for_line(start: str) -> None:
+        while not lines.get(timeout=WAIT_S).startswith(start):
+            pass
+
+    (folder := tmp_path / "in").mkdir()
+    out = tmp_path / "out"
+    with AlarmDispatcher(out, [AlarmChannel("pager", "", send)], lines.put) as dispatcher:
+        options = {"every": 0.02, "series_timeout": 0.0, "stop": stop, "say": lines.put}
+        options["on_update"] = dispatcher.update
+        watch = threading.Thread(target=watch_folder, args=(folder, out), kwargs=options)
+        watch.start()
+        try:
+            phantom(folder, 0, 8.0)
+            wait_for_line("siemens-1: QUARANTINED, water +")
+            first = attempts.get(timeout=WAIT_S)
+            phantom(folder, 1, 8.0)
+            wait_for_line("2 images")
+            release.set()
+            wait_for_line("pager failed: busy")
+            assert attempts.get(timeout=WAIT_S) == first
+        finally:
+            stop.set()
+            release.set()
+            watch.join()
+    assert not answers
+
+
+def test_once_ends_with_1_for_as_long_as_the_quarantine_lasts(tmp_path: Path) -> None:
+    folder, out, file = tmp_path / "in", tmp_path / "out", tmp_path / "alarms.jsonl"
+
+    def watch_once() -> tuple[int, str]:
+        options = ("--once", "--every", 0.05, "--out", out, "--alarm-file", file)
+        code, said, err = run_twin_command("watch", folder, *options)
+        assert err == ""
+        assert SECRET not in said
+        return code, said.splitlines()[0]
+
+    phantom(folder, 0, 8.0)
+    code, line = watch_once()
+    assert (code, line[:31]) == (1, "siemens-1: QUARANTINED, water +")
+    assert "since 2024-02-01 07:00" in line
+    phantom(folder, 1)  # one that passes does not end a quarantine
+    assert watch_once() == (1, line.replace("QUARANTINED", "still quarantined"))
+    record_service(out, "siemens-1", "water_cal", at(2), by="engineer")
+    assert watch_once()[0] == 1
+    for day in (2, 3, 4):
+        phantom(folder, day)
+    assert watch_once()[0] == watch_once()[0] == 0
+    assert read_kinds(file) == ["quarantined", "verifying", "ok", "stale"]  # 2024 is long ago
+    assert SECRET not in file.read_text()
+
+
+def test_a_damaged_memory_of_alarms_is_said_and_loses_none(tmp_path: Path) -> None:
+    (tmp_path / ALARMS_FILE).write_text('{"termi')
+    note, alarm = dispatch(tmp_path, make_log(8))
+    assert "cannot be read" in note
+    assert "QUARANTINED" in alarm
+
+
+@pytest.mark.parametrize(
+    "receiver",
+    [
+        {"webhook": f"file:///{SECRET}"},
+        {"webhook": f"example.org/{SECRET}"},
+        {"webhook": f"https://user:{SECRET}@example.org/"},
+        {"webhook": f"https://example.org:{SECRET}/"},
+        {"file": Path("no/such/folder")},
+        {"file": Path()},
+    ],
+)
+def test_a_receiver_that_cannot_work_is_refused_at_the_start(receiver: dict[str, Any]) -> None:
+    with pytest.raises(UsageError, match="E613") as refusal:
+        create_alarm_channels(**receiver)
+    assert SECRET not in str(refusal.value)
+
+
+def test_a_service_reported_beside_a_running_watch_is_recorded_once(tmp_path: Path) -> None:
+    folder, out = tmp_path / "in", tmp_path / "out"
+    took(out, phantom(folder, 0, 8.0), at(0.3))
+    with DicomIngest(out):
+        answer = run_twin_command("service", out, "siemens-1", "water_cal", "--by", "engineer")
+    assert answer == (0, "siemens-1: water cal handed to the running watch\n", "")
+    (request,) = out.glob("*.service.json")
+    content = request.read_bytes()
+    for _ in range(2):  # the second time as after a crash
+        request.write_bytes(content)
+        watch_folder(folder, out, once=True, every=0.01)
+        state = load_twin_log(out, "siemens-1").state
+        assert (state.lifecycle, len(state.maintenance)) == ("verifying", 1)
+        assert not request.exists()

@@ -1,0 +1,231 @@
+"""The tube: heat by its differential equation, life by its distribution (SCANNER_TWIN.md section
+4).
+"""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from p2pftl.rng import make_generator
+from p2pftl.scanner.qa.dosimeter import compute_noise_residual, estimate_tube_output
+from p2pftl.scanner.qa.health import summarize_health
+from p2pftl.scanner.qa.verdicts import QaPolicy
+from p2pftl.scanner.simulator.config import PatientWorkload, SimulationConfig
+from p2pftl.scanner.simulator.device import SimulatedScanner
+from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.scanner.state.tube import (
+    SECONDS_PER_DAY,
+    Tube,
+    TubeConstants,
+    draw_tube_lifetime,
+    simulate_exposures,
+)
+
+WEAR = TubeConstants()
+
+
+def test_constants_are_the_published_ones():
+    assert WEAR.heat_max == pytest.approx(5.68e6)
+    assert 1 / WEAR.cooling == pytest.approx(8 * 60)
+    assert 120 * 400 * 15 == 720e3
+    assert pytest.approx(1.01e6, rel=0.01) == 120 * 400 * 15 / 0.71
+
+
+@given(st.floats(60, 140), st.floats(10, 800), st.floats(0.1, 60), st.floats(0, 5e6))
+@settings(max_examples=25, deadline=None)
+def test_heat_solves_its_differential_equation(kvp, ma, seconds, heat):
+    steps, h = 4000, heat
+    for _ in range(steps):
+        middle = h + 0.5 * seconds / steps * (kvp * ma - WEAR.cooling * h)
+        h += seconds / steps * (kvp * ma - WEAR.cooling * middle)
+    assert Tube(heat_J=heat).expose(kvp, ma, seconds).heat_J == pytest.approx(h, rel=1e-6, abs=1)
+
+
+def required_cooling(tube, kvp, ma, seconds):
+    """Seconds of cooling before this exposure begins, None where no cooling suffices."""
+    done = simulate_exposures(tube, [tube.t], [kvp], [ma], [seconds])
+    return None if done.refused else done.tube.t - tube.t - seconds
+
+
+@given(st.floats(80, 140), st.floats(100, 800), st.floats(1, 30), st.floats(0, 5.6e6))
+@settings(max_examples=50, deadline=None)
+def test_after_the_wait_an_exposure_ends_at_the_limit_and_never_above(kvp, ma, seconds, heat):
+    tube = Tube(heat_J=heat)
+    pause = required_cooling(tube, kvp, ma, seconds)
+    if pause is None:
+        return
+    after = tube.cool_until(pause).expose(kvp, ma, seconds)
+    assert after.heat_J <= 0.9 * WEAR.heat_max * (1 + 1e-9)
+    if pause > 1e-6:
+        assert after.heat_J == pytest.approx(0.9 * WEAR.heat_max, rel=1e-6)
+
+
+def test_stress_waits_first_before_the_eighth_scan():
+    tube, waits, began = Tube(), [], 0.0
+    for _ in range(11):
+        tube = tube.cool_until(began + 30) if waits else tube  # planned every 30 s, start to start
+        waits.append(required_cooling(tube, 140, 600, 10))
+        began = tube.t + waits[-1]
+        tube = tube.cool_until(began).expose(140, 600, 10)
+    assert waits == pytest.approx([0] * 7 + [31, 55, 55, 55], abs=0.5)
+
+
+def test_a_day_in_one_loop_is_the_same_as_one_by_one():
+    generator = make_generator(1, "day")
+    starts = np.cumsum(generator.uniform(5, 60, 60)).tolist()
+    kvp, ma = (
+        generator.choice([100.0, 140.0], 60).tolist(),
+        generator.uniform(100, 600, 60).tolist(),
+    )
+    seconds = generator.uniform(2, 15, 60).tolist()
+    tube, waited = Tube(), 0.0
+    for start, kv, current, length in zip(starts, kvp, ma, seconds, strict=True):
+        tube = tube.cool_until(start)
+        pause = required_cooling(tube, kv, current, length)
+        waited += pause
+        tube = tube.cool_until(tube.t + pause).expose(kv, current, length)
+    shift = simulate_exposures(Tube(), starts, kvp, ma, seconds)
+    assert waited > 0
+    for name in ("t", "heat_J", "damage", "energy_J", "mAs", "scan_s", "exposures"):
+        assert getattr(shift.tube, name) == pytest.approx(getattr(tube, name)), name
+
+
+def test_an_exposure_that_no_cooling_allows_is_refused():
+    assert simulate_exposures(Tube(), [0.0], [140.0], [800.0], [100.0]).refused == 1
+
+
+def test_remaining_life_grows_with_less_load():
+    tube = replace(Tube(), damage=2e5)
+    assert tube.remaining_life(330.0).p50 == pytest.approx(2 * tube.remaining_life(660.0).p50)
+    with pytest.raises(ValueError, match="per_day"):
+        tube.remaining_life(0.0)
+
+
+@pytest.mark.parametrize("exams", [0.1, 5, 25, 35])
+def test_a_tube_lives_as_long_as_in_the_field_however_little_it_scans(exams):
+    """Blue Star E&E, "Factors impacting the lifespan of a CT scanner tube", 2022: 4 to 7 years."""
+    life = Tube().remaining_life(PatientWorkload(exams=exams).mean_daily_damage(WEAR))
+    assert 4 <= round(life.p50 / 365, 6) <= 7
+    assert life.p90 / 365 < 11
+
+
+def test_a_real_tube_that_hardly_scans_gets_older():
+    log, year = DeviceLog.create("ct-01", 0.0), 365 * SECONDS_PER_DAY
+    log.record("observed", 0.0, "header", {"values": {"tube.installed": 0.0, "tube.damage": 1.0}})
+    new, old = (
+        summarize_health(log.state, now, SECONDS_PER_DAY, QaPolicy(), 1.0)["tube.rul_days.p50"]
+        for now in (0.0, 7 * year)
+    )
+    assert (new / 365, old / 365) == pytest.approx((7, 7 * (2 ** (1 / 3) - 1)), abs=0.01)
+
+
+def test_a_simulated_tube_fails_of_age_and_its_twin_expects_that():
+    wear = TubeConstants(calendar_years=10 / 365)
+    config = SimulationConfig(day_s=2.0, workload=PatientWorkload(exams=0.1), wear=wear)
+    device = SimulatedScanner.new("ct-01", seed=1, config=config)
+    last_day = math.ceil(device.truth.fails_at / wear.ageing_per_day)
+    while device.day < last_day:
+        device.simulate_day()
+    assert device.scans_patients
+    assert device.log.state.get("tube.rul_days.p50") < 9
+    device.simulate_day()
+    assert device.log.state.lifecycle == "offline"
+
+
+def test_lives_are_weibull_with_the_median_of_the_formula():
+    lives = [draw_tube_lifetime(WEAR, make_generator(3, number)) for number in range(2000)]
+    assert np.median(lives) == pytest.approx(WEAR.eta_s * math.log(2) ** (1 / 3), rel=0.03)
+
+
+def test_of_tubes_that_live_a_tenth_half_and_nine_tenths_fail_before_the_predicted_days():
+    tube = replace(Tube(), damage=3e5)
+    ends = np.array([draw_tube_lifetime(WEAR, make_generator(7, number)) for number in range(6000)])
+    left = (ends[ends > tube.damage] - tube.damage) / 330.0
+    life = tube.remaining_life(330.0)
+    assert [(left < days).mean() for days in (life.p10, life.p50, life.p90)] == pytest.approx(
+        [0.1, 0.5, 0.9], abs=0.02
+    )
+
+
+def test_output_falls_and_arcs_grow_with_damage():
+    old = replace(Tube(), damage=WEAR.eta_s)
+    assert old.output == pytest.approx(0.92)
+    assert old.arc_rate() == pytest.approx(2e-5 * math.exp(5))
+    assert replace(old, damage=9e9).output == pytest.approx(0.88)
+    year = PatientWorkload().mean_daily_damage(WEAR) * 365
+    assert 1 - replace(old, damage=year).output == pytest.approx(0.02, abs=0.003)
+
+
+def lives_of(tubes):
+    """Years, scan seconds, MAs, GJ, arcs and peak heat of `tubes` tubes under the usual workload
+    until they fail.
+    """
+    plan, found = PatientWorkload(), []
+    for number in range(tubes):
+        tube, fails, day, peak, generator = (
+            Tube(),
+            draw_tube_lifetime(WEAR, make_generator(4, "life", number)),
+            0,
+            0.0,
+            make_generator(5, "days", number),
+        )
+        while tube.damage < fails:
+            n = 40
+            starts = (day * SECONDS_PER_DAY + 8 * 3600 + 600 * np.arange(n)).tolist()
+            ma = np.clip(generator.normal(*plan.ma, n), 60, 400).tolist()
+            seconds = np.clip(generator.normal(*plan.seconds, n), 2, 15)
+            before = tube.scan_s
+            shift = simulate_exposures(
+                tube, starts, generator.choice(plan.kvp, n).tolist(), ma, seconds.tolist()
+            )
+            arcs = int(generator.poisson(shift.tube.arc_rate() * (shift.tube.scan_s - before)))
+            tube, peak, day = (
+                replace(shift.tube, arcs=shift.tube.arcs + arcs),
+                max(peak, shift.peak_heat_share),
+                day + 1,
+            )
+        found.append((day / 365, tube.scan_s, tube.mAs / 1e6, tube.energy_J / 1e9, tube.arcs, peak))
+    return np.array(found)
+
+
+@pytest.mark.slow
+def test_tube_life_has_the_published_median_and_spread():
+    lives = lives_of(120)
+    years, scan_s, megaas, gigajoule, arcs, peak = np.median(lives, 0)
+    low, high = np.percentile(lives[:, 0], [25, 75])
+    assert years == pytest.approx(3.7, abs=0.35)
+    assert (low, high) == pytest.approx((2.7, 4.3), abs=0.4)
+    assert scan_s == pytest.approx(374e3, rel=0.1)
+    assert megaas == pytest.approx(82, rel=0.1)
+    assert gigajoule == pytest.approx(9.9, rel=0.1)
+    assert arcs == pytest.approx(136, rel=0.35)
+    assert peak == pytest.approx(0.12, abs=0.02)
+
+
+def test_tube_life_by_the_formula_is_near_the_published_one():
+    per_day = PatientWorkload().mean_daily_damage(WEAR)
+    assert Tube().remaining_life(per_day).p50 / 365 == pytest.approx(3.7, abs=0.2)
+    quarter = [
+        WEAR.eta_s * (-math.log(1 - share)) ** (1 / 3) / per_day / 365 for share in (0.25, 0.75)
+    ]
+    assert quarter == pytest.approx([2.7, 4.6], abs=0.1)  # 4.3 on the page is a sample of 40 tubes
+
+
+def test_the_dosimeter_needs_a_week_and_follows_the_output():
+    assert estimate_tube_output([5.7] * 6, [5.7] * 6) is None
+    found = estimate_tube_output([5.7 / math.sqrt(0.8)] * 9, [5.7] * 9)
+    assert found is not None
+    assert (found.value, found.days) == (pytest.approx(0.8), 7)
+    generator = make_generator(6, "output")
+    weeks = [
+        estimate_tube_output(
+            (5.7 * np.exp(0.035 * generator.standard_normal(7))).tolist(), [5.7] * 7
+        )
+        for _ in range(300)
+    ]
+    assert np.std([week.value for week in weeks]) == pytest.approx(weeks[0].sd, rel=0.15)
+    assert compute_noise_residual(6.27, 5.7) == pytest.approx(10)

@@ -1,0 +1,115 @@
+"""What a user meets of masks: refusals, the plan with its audit, and the counts of a run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from p2pftl.errors import ScenarioError
+from p2pftl.events import FrameSent, RunPlanned, SumGivenUp, SumUnmasked
+from p2pftl.runner.exchange_check import ExchangeCheck
+from p2pftl.scenario.checks.secure_aggregation import find_mask_conflicts
+from p2pftl.scenario.load import load_scenario
+from p2pftl.strategies.aggregators import WeightedMean
+from tests.runs import ROOT, finished, here, write_scenario
+
+MASKED: dict[str, Any] = {
+    "name": "masked",
+    "seed": 3,
+    "rounds": 2,
+    "topology": {"use": "complete", "twins": 4},
+    "masks": {},
+    "aggregator": "weighted_mean",
+    "data": {"use": "phantom", "patients": 24, "slices": 1, "size": 128},
+    "fit": {"batch": 4, "steps": 1},
+    "transfer": "head",
+    "pace": {"use": "synchronous", "deadline": 3},
+}
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"aggregator": "push_sum"}, "E128.*push_sum .*use aggregator: weighted_mean"),
+        ({"gate": "watch"}, "E128.*a gate scores each.*use gate: null"),
+        ({"knowledge": "distil"}, "E128.*distillation learns from each"),
+        ({"codec": "int8"}, "E128.*use codec: dense"),
+        ({"cloud": {"use": "fedavg"}}, "E128.*the cloud would get every model without masks"),
+        ({"cloud": {"use": "fedavg"}, "partners": "none"}, "E128.*the cloud would get"),
+        ({"pace": "asynchronous"}, "E128.*use pace: synchronous"),
+        ({"topology": {"use": "ring", "twins": 12}}, "E131.*ct-01 has 2.*4 more.*masks.k: 2"),
+        ({"topology": {"use": "star", "twins": 4}}, "E131.*but ct-02 has 1, ct-03 has 1"),
+        ({"partners": "one_peer_exponential"}, "E131.*ct-01 has 1"),
+        ({"topology": {"use": "star", "twins": 131}}, "E131"),
+    ],
+)
+def test_what_would_show_single_models_is_refused(
+    change: dict[str, Any], message: str, tmp_path: Path
+) -> None:
+    with pytest.raises(ScenarioError, match=message):
+        load_scenario(write_scenario(tmp_path, MASKED, **change))
+
+
+def test_an_aggregator_does_not_inherit_being_linear(tmp_path: Path) -> None:
+    @dataclass(frozen=True)
+    class Clipped(WeightedMean):
+        pass
+
+    scenario = load_scenario(
+        write_scenario(tmp_path, MASKED, knowledge="prototypes", transfer="full")
+    )
+    assert [path for path, *_ in find_mask_conflicts(replace(scenario, aggregator=Clipped()))] == [
+        ("aggregator",)
+    ]
+
+
+def test_the_topology_command_says_who_finds_whose_values() -> None:
+    def audit(name: str) -> str:
+        file = ROOT / "topologies" / f"{name}.yaml"
+        return CliRunner().invoke(app, ["topology", str(file), "--audit", "10"]).stdout
+
+    assert "after round 4: ct-01 those of ct-11;" in audit("torus-4x4")
+    assert "with masks: no twin can work out another's values in 10 rounds" in audit("complete-8")
+    assert "with masks: not possible, no sum of 3 neighbours for ct-01" in audit("ring-8")
+
+
+def test_a_run_that_gives_up_nearly_all_sums_is_degraded() -> None:
+    check = ExchangeCheck(lockstep=True, incidents=())
+    check(SumUnmasked(t=0, round=0, members=3))
+    for _ in range(9):
+        assert not check.reasons
+        check(SumGivenUp(t=0, round=0, reason="unequal weights", silent=()))
+    assert check.reasons[0].startswith("9 of 10 sums given up (9 unequal weights)")
+
+
+def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(tmp_path: Path) -> None:
+    leave = [{"kind": "leave", "twin": "ct-04", "at": 0.6}]
+    ran = here(write_scenario(tmp_path, MASKED, incidents=leave), out=tmp_path / "run")
+    assert ran.code == 0
+    assert "masks 3 of 7 sums given up (3 too few neighbours)" in ran.out
+    assert "3 of 7 sums given up" in ran.page
+    assert "no twin can work out" in ran.page.partition("</header>")[0]
+    assert ran.summary["masks"]["given_up_by_twin"] == {"ct-01": 1, "ct-02": 1, "ct-03": 1}
+    first_round = [event.bytes for event in ran.of(FrameSent) if event.t < 0.6]
+    predicted = ran.of(RunPlanned)[0].facts["predicted"]
+    assert predicted["frames"] == 2 * len(first_round)
+    assert predicted["bytes"] == pytest.approx(2 * sum(first_round), rel=0.02)
+
+
+@pytest.mark.slow
+def test_ray_gives_the_digest_of_a_local_run(tmp_path: Path) -> None:
+    crash = [{"kind": "crash", "twin": "ct-02", "at": 0.7, "revive_after": 0.3}]
+    topology = {"use": "complete", "twins": 5}
+    file = write_scenario(tmp_path, MASKED, rounds=4, topology=topology, incidents=crash)
+    local = here(file, out=tmp_path / "local")
+    assert local.summary["masks"]["offers_withheld"] == 1
+    with TemporaryDirectory() as temporary:
+        assert (
+            finished(file, out=tmp_path / "ray", temporary=Path(temporary)).digest == local.digest
+        )

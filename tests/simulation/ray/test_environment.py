@@ -1,0 +1,61 @@
+"""Ray on machines whose folders do not suit it."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from p2pftl.errors import UsageError
+from p2pftl.simulation.processes import remove_folder
+from p2pftl.simulation.ray.environment import create_private_folder, provide_ray_token
+from tests.runs import STORM, run_in_new_process, write_scenario
+
+
+@pytest.mark.parametrize("name", ["Jürgen", "a" * 30])
+def test_ray_gets_a_folder_elsewhere_if_it_could_not_use_the_usual_one(
+    name: str, short: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (short / name).mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(short / name))
+    folder = create_private_folder()
+    remove_folder(folder)
+    assert folder.parent == Path("/tmp")
+
+
+def test_a_temporary_folder_that_cannot_be_written_is_one_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", "/proc/none")
+    with pytest.raises(UsageError, match=r"E605 Ray has no temporary folder .*; set TMPDIR to"):
+        create_private_folder()
+
+
+def test_a_token_is_chosen_only_where_ray_cannot_write_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAY_AUTH_TOKEN", "")  # so that it is as before afterwards
+    monkeypatch.delenv("RAY_AUTH_TOKEN")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    provide_ray_token()
+    assert "RAY_AUTH_TOKEN" not in os.environ
+    monkeypatch.setenv("HOME", "/proc/none")
+    provide_ray_token()
+    assert len(os.environ["RAY_AUTH_TOKEN"]) == 64
+
+
+@pytest.mark.ray
+def test_a_run_needs_neither_a_home_nor_plain_letters(
+    tmp_path: Path, short: Path, phantoms: Path
+) -> None:
+    (short / "flü").mkdir()
+    data = {**STORM["data"], "cache": str(phantoms)}
+    file = write_scenario(
+        tmp_path, STORM, rounds=1, control=None, incidents=[], cloud=None, data=data
+    )
+    ended = run_in_new_process(
+        "run", file, "--out", tmp_path / "out", HOME="/proc/none", TMPDIR=str(short / "flü")
+    )
+    assert ended.returncode == 0, ended.stderr

@@ -1,0 +1,411 @@
+"""Ray only carries: the same bytes as in one process.
+
+Whoever is killed comes back or is named; nothing is left behind.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, ClassVar
+from urllib.request import urlopen
+
+import pytest
+
+pytest.importorskip("ray")
+
+from p2pftl import events
+from p2pftl.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.events import Event
+from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState
+from p2pftl.params import Vector
+from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import compile_plan
+from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.ray import watchdog
+from p2pftl.simulation.ray.executor import RaySwarm
+from p2pftl.strategies.pace import Asynchronous, Synchronous
+from p2pftl.world.incidents import Crash
+from p2pftl.world.links import Link
+from p2pftl.world.topologies import Ring
+from p2pftl.world.world import World
+from tests.toys import Large, Leaky, Mortal, Pull, Toy, conduct, make_outcome, play, storm, toy
+
+pytestmark = pytest.mark.ray
+FOUR = Ring(twins=4).build(1)
+
+
+@pytest.fixture(scope="module")
+def swarm() -> Iterator[RaySwarm]:
+    """One Ray for all tests of this module; at the end nothing of it is left."""
+    started = RaySwarm(run="tests")
+    folder = started.cluster.folder
+    yield started
+    pids = [home.location.pid for home in started._actors.actors.values() if home.location]
+    assert pids
+    started.stop()
+    assert folder is not None
+    assert not folder.exists()
+    assert not [pid for pid in pids if alive(pid)]
+
+
+def alive(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
+    except OSError:
+        return False
+
+
+def apart(run: Toy) -> list[tuple[str, ...]]:
+    """Everybody in a process of its own."""
+    return [(name,) for name in run.names]
+
+
+def packed(run: Toy) -> list[tuple[str, ...]]:
+    """Two crews; whose crash is scripted has a process of its own, as a plan arranges it."""
+    alone = [name for name in run.names if run.world.crashes(name)]
+    rest = [name for name in run.names if name not in alone]
+    return [tuple(rest[0::2]), tuple(rest[1::2]), *((name,) for name in alone)]
+
+
+def killer(
+    swarm: RaySwarm, names: Sequence[str], rounds: int, number: int = signal.SIGKILL
+) -> Callable[[Event], None]:
+    """A sink that kills the processes of `names` when so many rounds are done, or sends them
+    another signal.
+    """
+    left = Counter(rounds=rounds)
+
+    def watch(event: Event) -> None:
+        left["rounds"] -= isinstance(event, events.RoundDone)
+        if left["rounds"] == 0:
+            left["rounds"] = -1
+            for pid in {swarm.process(name) for name in names}:
+                os.kill(pid, number)
+
+    return watch
+
+
+@pytest.mark.parametrize(
+    ("crews", "processes"),
+    [pytest.param(apart, 9, marks=pytest.mark.slow), (packed, 4)],
+    ids=["one actor each", "packed"],
+)
+def test_events_and_models_are_those_of_one_process(
+    swarm: RaySwarm, crews: Callable[[Toy], list[tuple[str, ...]]], processes: int, tmp_path: Path
+) -> None:
+    for k, pace in enumerate((Synchronous(4.0), Asynchronous())):
+        run = storm(pace=pace)
+        outcome = conduct(run, swarm, tmp_path / str(k), crews=crews(run))
+        assert outcome.digest == play(run, tmp_path / "local").digest
+        assert not outcome.degraded
+        assert len({swarm.process(name) for name in run.names} - {os.getpid()}) == processes
+
+
+def test_the_dashboard_answers_at_its_address(swarm: RaySwarm) -> None:
+    with urlopen(swarm.dashboard) as page:
+        assert "Ray Dashboard" in page.read().decode()
+
+
+def test_processes_that_were_warmed_up_are_those_that_run(swarm: RaySwarm, tmp_path: Path) -> None:
+    run = toy(FOUR, rounds=2)
+    crews = [("ct-01", "ct-02"), ("ct-03", "ct-04")]
+    swarm.start_torch_import(crews)
+    before = [swarm.process(name) for name in run.names]
+    assert swarm.run_with_torch(os.getpid) == before[0]
+    assert (
+        conduct(run, swarm, tmp_path / "ray", crews=crews).digest
+        == play(run, tmp_path / "local").digest
+    )
+    assert [swarm.process(name) for name in run.names] == before
+
+
+def test_an_actor_knows_classes_of_a_file_that_is_not_there(
+    swarm: RaySwarm, tmp_path: Path
+) -> None:
+    examples = Path(__file__).parents[3] / "examples"
+    for file in (examples / "own_topology.yaml", *examples.glob("*.py")):
+        shutil.copy(file, tmp_path)
+    plan = compile_plan(load_scenario(tmp_path / "own_topology.yaml"))
+    for file in tmp_path.iterdir():
+        file.unlink()
+    swarm.start_torch_import([("ct-01",)])
+    factory = plan.make_participant_factory(None)
+    assert swarm.run_with_torch(partial(getattr, factory, "source")) == factory.source
+    assert swarm.process("ct-01") != os.getpid()
+
+
+@dataclass(frozen=True)
+class TellsItsKeys(Toy):
+    """Its twins name all private keys that their process holds."""
+
+    def __call__(self, name: str) -> Any:
+        twin: Any = super().__call__(name)
+        twin.description["scanner"] = {"keys": " ".join(sorted(self.keys.private))}
+        assert set(self.keys.private) <= {name, "ct-03", "ct-04"}  # also after a revival
+        return twin
+
+
+def test_an_actor_gets_only_its_own_private_keys_and_sealed_frames_give_the_same_result(
+    swarm: RaySwarm, tmp_path: Path
+) -> None:
+    incidents = [Crash("ct-02", 1.57, 0.7)]
+    run = toy(FOUR, rounds=5, task=Large, pace=Synchronous(4.0), incidents=incidents)
+    sealed = TellsItsKeys(replace(run.terms, seal=True), run.world, task=Large)
+    outcome = conduct(sealed, swarm, tmp_path, crews=[["ct-01"], ["ct-02"], ["ct-03", "ct-04"]])
+    held = [ready.scanner["keys"] for ready in outcome.of(events.TwinReady)]
+    assert held == ["ct-01", "ct-02", "ct-03 ct-04", "ct-03 ct-04"]
+    assert len(outcome.of(events.Revived)) == 1
+    assert outcome.of(events.TwinDone) == play(run, tmp_path / "local").of(events.TwinDone)
+
+
+def test_large_frames_survive_the_scripted_crash_of_their_sender(
+    swarm: RaySwarm, tmp_path: Path
+) -> None:
+    run = toy(
+        FOUR,
+        rounds=5,
+        task=Large,
+        pace=Synchronous(4.0),
+        incidents=[Crash("ct-02", 1.57, 0.7)],
+        link=Link(bandwidth=1e6),
+    )
+    outcome = conduct(run, swarm, tmp_path / "ray", crews=apart(run))
+    assert outcome.digest == play(run, tmp_path / "local").digest
+    assert len(outcome.of(events.Revived)) == 1
+    assert not outcome.degraded
+
+
+@pytest.mark.parametrize(
+    ("pace", "names"),
+    [(Synchronous(4.0), ["ct-03"]), (Asynchronous(), ["ct-02", "ct-03"])],
+    ids=["one, synchronous", "two, asynchronous"],
+)
+def test_who_is_killed_unasked_is_revived_and_the_run_is_degraded(
+    swarm: RaySwarm, pace: Any, names: list[str], tmp_path: Path
+) -> None:
+    run = toy(FOUR, rounds=8, rate=0.1, pace=pace)
+    outcome = conduct(run, swarm, tmp_path, crews=apart(run), watch=killer(swarm, names, 9))
+    assert {(event.twin, event.rounds) for event in outcome.of(events.TwinDone)} == {
+        (name, 8) for name in run.names
+    }
+    assert {(event.twin, event.incarnation) for event in outcome.of(events.Revived)} == {
+        (name, 2) for name in names
+    }
+    assert {(event.twin, event.scripted) for event in outcome.of(events.Crashed)} == {
+        (name, False) for name in names
+    }
+    assert [why for why in outcome.degraded if "died" in why]
+    times = [event.t for event in outcome.events]
+    assert times == sorted(times)
+
+
+def test_a_crew_that_is_killed_comes_back_member_by_member(swarm: RaySwarm, tmp_path: Path) -> None:
+    run = toy(FOUR, rounds=6, rate=0.1, pace=Asynchronous())
+    crews = [("ct-01", "ct-02"), ("ct-03", "ct-04")]
+    outcome = conduct(run, swarm, tmp_path, crews=crews, watch=killer(swarm, ["ct-03"], 8))
+    assert {event.twin for event in outcome.of(events.Revived)} == {"ct-03", "ct-04"}
+    assert len(outcome.of(events.TwinDone)) == 4
+
+
+@pytest.mark.slow
+def test_who_dies_again_and_again_is_lost_and_the_others_finish(
+    swarm: RaySwarm, tmp_path: Path
+) -> None:
+    """It does not catch up, so it dies in the same round each time."""
+    run = toy(FOUR, rounds=4, task=Mortal, pace=Synchronous(3.0, catch_up=False))
+    outcome = conduct(run, swarm, tmp_path, crews=apart(run))
+    assert [event.twin for event in outcome.of(events.TwinLost)] == ["ct-01"]
+    assert {event.twin for event in outcome.of(events.TwinDone)} == {"ct-02", "ct-03", "ct-04"}
+    assert outcome.degraded
+
+
+@pytest.mark.slow
+def test_the_model_of_a_twin_that_died_after_its_end_is_its_last_saved_one(
+    swarm: RaySwarm, tmp_path: Path
+) -> None:
+    run = toy(FOUR, rounds=3, rate=0.1)
+    expected = conduct(run, swarm, tmp_path / "ray", crews=packed(run)).vectors
+    os.kill(swarm.process("ct-02"), signal.SIGKILL)
+    for name in run.names:
+        assert (swarm.vector(name) == expected[name]).all()
+
+
+def test_a_process_that_dies_while_the_run_is_saved_is_revived(
+    swarm: RaySwarm, tmp_path: Path
+) -> None:
+    run, reports = toy(FOUR, rounds=6, rate=0.1), iter(range(9))
+    conductor = Conductor(
+        run.world,
+        swarm,
+        swarm.start(run, packed(run), CheckpointStore(tmp_path)),
+        pause_requested=lambda: next(reports, None) == 8,
+    )
+    past = list(conductor)
+    assert conductor.paused
+    os.kill(swarm.process("ct-02"), signal.SIGKILL)
+    for save in (partial(swarm.save_checkpoint, tmp_path), partial(swarm.vector, "ct-02")):
+        with pytest.raises(CheckpointError, match="E610 a process died while the run was saved"):
+            save()
+    outcome = make_outcome([*past, *conductor], conductor)
+    assert {event.twin for event in outcome.of(events.Revived)} == {"ct-02", "ct-04"}
+    assert {event.rounds for event in outcome.of(events.TwinDone)} == {6}
+
+
+@pytest.mark.slow
+def test_saving_does_not_wait_for_a_fit(swarm: RaySwarm, tmp_path: Path) -> None:
+    run = toy(FOUR, rounds=2, task=Sleepy)
+    first = swarm.start(run, apart(run), CheckpointStore(tmp_path))
+    conductor = Conductor(run.world, swarm, first, pause_requested=lambda: True)
+    assert not [event for event in conductor if isinstance(event, events.Fitted)]
+    assert conductor.paused
+    started_at = time.monotonic()
+    swarm.save_checkpoint(tmp_path)
+    for name in run.names:
+        swarm.vector(name)
+    assert time.monotonic() - started_at < Sleepy.seconds / 2
+
+
+def test_an_error_inside_an_actor_names_the_twin_and_the_place_and_nothing_of_the_data(
+    swarm: RaySwarm, tmp_path: Path
+) -> None:
+    run = toy(FOUR, rounds=2, task=Leaky)
+    with pytest.raises(P2pftlError, match=r"E700 ct-0\d stopped: ValueError at ") as caught:
+        conduct(run, swarm, tmp_path, crews=apart(run))
+    assert "DOE" not in repr(caught.value)
+    assert caught.value.__cause__ is None
+
+
+def test_a_question_that_fails_or_kills_its_process_is_one_error(swarm: RaySwarm) -> None:
+    swarm.start_torch_import([("ct-01",)])
+    with pytest.raises(P2pftlError, match="E700 a question stopped: ValueError"):
+        swarm.run_with_torch(partial(int, "DOE"))
+    with pytest.raises(UsageError, match="E610 the process of ct-01 died while importing torch"):
+        swarm.run_with_torch(Stillborn(toy(FOUR)).ask)
+
+
+@pytest.mark.slow
+def test_a_process_that_dies_whenever_it_starts_is_e610(swarm: RaySwarm, tmp_path: Path) -> None:
+    run = Stillborn(toy(FOUR))
+    with pytest.raises(
+        UsageError, match="E610 the process of ct-03 died while reading its studies, 3 times"
+    ):
+        conduct(run, swarm, tmp_path, crews=apart(run.toy))  # type: ignore[arg-type]
+
+
+@pytest.mark.slow
+def test_a_process_that_dies_while_it_starts_is_started_again(
+    swarm: RaySwarm, tmp_path: Path
+) -> None:
+    run, crews = toy(FOUR, rounds=3, rate=0.1), [("ct-01", "ct-02"), ("ct-03", "ct-04")]
+    swarm.start_torch_import(crews)
+    assert swarm.run_with_torch(Stillborn(run, tmp_path / "first").ask) == "alive"
+    again = Stillborn(run, tmp_path / "second")
+    outcome = conduct(again, swarm, tmp_path / "ray", crews=crews)  # type: ignore[arg-type]
+    assert (tmp_path / "first").exists()
+    assert (tmp_path / "second").exists()
+    assert outcome.digest == play(run, tmp_path / "local").digest
+    assert not outcome.degraded
+
+
+def test_a_process_that_is_frozen_is_ended_named_and_revived_and_a_long_fit_is_not(
+    swarm: RaySwarm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watchdog, "CHECK_INTERVAL", 0.3)
+    run = toy(FOUR, rounds=4, rate=0.1, task=Selfish, pace=Asynchronous())
+    watch = killer(swarm, ["ct-03"], 5, signal.SIGSTOP)
+    outcome = conduct(run, swarm, tmp_path, crews=apart(run), watch=watch)
+    assert "ct-03 died: its process was frozen and gave no answer" in outcome.degraded
+    assert [event.twin for event in outcome.of(events.Revived)] == ["ct-03"]
+    assert len(outcome.of(events.TwinDone)) == 4
+    os.kill(swarm.process("ct-02"), signal.SIGSTOP)
+    assert (swarm.vector("ct-02") == outcome.vectors["ct-02"]).all()
+
+
+def test_no_round_is_missing_before_a_revival(swarm: RaySwarm, tmp_path: Path) -> None:
+    """Its process dies after round 1 was computed, and before the driver has heard of it."""
+    once = partial(MortalOnce, flag=tmp_path / "died")
+    run = toy(FOUR, rounds=4, task=once, pace=Synchronous(3.0))
+    outcome = conduct(run, swarm, tmp_path / "state", crews=apart(run))
+    (revived,) = outcome.of(events.Revived)
+    rounds = [event.round for event in outcome.of(events.RoundDone) if event.twin == "ct-01"]
+    assert revived.twin == "ct-01"
+    assert set(range(revived.round)) <= set(rounds)
+    assert rounds[-1] == 3
+
+
+@dataclass(frozen=True)
+class Selfish(Pull):
+    """The first twin's second fit lets no other thread of its process run for some seconds."""
+
+    def fit(
+        self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
+    ) -> FitResult:
+        if self.name == "ct-01" and round == 1:
+            sum(range(80_000_000))
+        return super().fit(vector, round, data, optimizer_state)
+
+
+@dataclass(frozen=True)
+class Sleepy(Pull):
+    """Each fit takes some seconds."""
+
+    seconds: ClassVar[float] = 8.0
+
+    def fit(
+        self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
+    ) -> FitResult:
+        time.sleep(self.seconds)
+        return super().fit(vector, round, data, optimizer_state)
+
+
+@dataclass(frozen=True)
+class MortalOnce(Mortal):
+    """The first twin's process is killed when it fits round 2 for the first time."""
+
+    flag: Path = Path()
+
+    def fit(
+        self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
+    ) -> FitResult:
+        if self.name == "ct-01" and round == 2 and not self.flag.exists():
+            self.flag.touch()
+            return super().fit(vector, round, data, optimizer_state)
+        return Pull.fit(self, vector, round, data, optimizer_state)
+
+
+@dataclass(frozen=True)
+class Stillborn:
+    """A recruit whose third twin kills its process; only the first time if there is a `flag`."""
+
+    toy: Toy
+    flag: Path | None = None
+
+    @property
+    def terms(self) -> ProtocolSettings:
+        return self.toy.terms
+
+    @property
+    def world(self) -> World:
+        return self.toy.world
+
+    def __call__(self, name: str) -> Any:
+        if name == "ct-03":
+            self.ask()
+        return self.toy(name)
+
+    def ask(self) -> str:
+        if self.flag is None or not self.flag.exists():
+            if self.flag is not None:
+                self.flag.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return "alive"

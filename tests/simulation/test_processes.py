@@ -1,0 +1,35 @@
+"""Processes that outlive nobody."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+
+from p2pftl.simulation import processes
+
+FORKING = (
+    "import subprocess, sys, time\nwhile True:\n    subprocess.Popen([sys.executable, '-S', '-c',"
+    " 'import time; time.sleep(60)'])\n"
+)
+
+
+def test_who_starts_processes_all_the_time_ends_with_every_one_of_them() -> None:
+    with subprocess.Popen([sys.executable, "-S", "-c", FORKING]) as restless:
+        until = time.monotonic() + 30
+        while len(processes.find_descendants(restless.pid)) < 3 and time.monotonic() < until:
+            time.sleep(0.01)
+        (process,) = [
+            one
+            for one in processes.find_processes_by_command("while True")
+            if one.pid == restless.pid
+        ]
+        known = processes.find_descendants(restless.pid)
+        processes.kill_process_tree(process)
+    assert len(known) >= 3
+    assert not processes.find_processes_by_command("time.sleep(60)")
+    assert not any(processes.is_process_alive(one) for one in known)
+    left = subprocess.run(
+        ["pgrep", "-f", "import time; time.sleep.60."], capture_output=True, text=True, check=False
+    )
+    assert left.stdout == ""

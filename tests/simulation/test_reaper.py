@@ -1,0 +1,144 @@
+"""Who is killed leaves nothing behind."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from p2pftl.simulation import processes
+from tests.runs import COMMAND, STORM, Watched, strays, write_scenario
+
+PATIENCE = 10.0  # seconds from the kill until nothing is left
+QUICK = 2.5  # seconds, where nothing but a few small processes is to be ended
+
+DRIVER = """
+import os, signal, subprocess, sys, time
+from pathlib import Path
+from p2pftl.simulation.reaper import start_reaper
+
+place, end = Path(sys.argv[1]), sys.argv[2]
+sleep = [sys.executable, "-S", "-c", "import time; time.sleep(60)"]
+reaper = start_reaper()
+assert start_reaper() is reaper
+(place / "folder" / "full").mkdir(parents=True)
+reaper.remove_folder(place / "folder")
+with reaper.run_module("json.tool", str(place / "in"), str(place / "forgotten")):
+    pass
+child = subprocess.Popen(sleep, start_new_session=True)
+if not os.fork():  # who holds the pipe to the reaper open does not keep it from its work
+    time.sleep(3)
+    os._exit(0)
+print(os.getpid(), reaper._process.pid, child.pid, flush=True)
+with reaper.run_module("json.tool", str(place / "in"), str(place / "out")):
+    if end == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def drive(place: Path, end: str) -> list[int]:
+    """Run DRIVER to its end; return the ids of its processes: itself, its reaper, its child."""
+    (place / "in").write_text("{}")
+    with subprocess.Popen(
+        [sys.executable, "-c", DRIVER, str(place), end], stdout=subprocess.PIPE, text=True
+    ) as driver:
+        assert driver.stdout is not None
+        line = driver.stdout.readline()
+    return [int(word) for word in line.split()]
+
+
+def wait_until_gone(pids: list[int], patience: float = PATIENCE) -> None:
+    until = time.monotonic() + patience
+    while left := [pid for pid in pids if is_alive(pid)]:
+        assert time.monotonic() < until, left
+        time.sleep(0.02)
+
+
+def is_alive(pid: int) -> bool:
+    return psutil.pid_exists(pid) and processes.is_process_alive(psutil.Process(pid))
+
+
+def test_what_a_killed_process_has_started_is_ended_and_its_folder_removed(tmp_path: Path) -> None:
+    wait_until_gone(drive(tmp_path, "kill"), QUICK)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["in", "out"]
+
+
+def test_the_reaper_of_a_process_that_ends_normally_does_nothing(tmp_path: Path) -> None:
+    driver, reaper, child = drive(tmp_path, "exit")
+    assert not is_alive(driver)
+    assert not is_alive(reaper)
+    assert is_alive(child)
+    processes.kill_processes([psutil.Process(child)])
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["folder", "in"]
+
+
+@pytest.mark.slow
+def test_the_runs_of_a_comparison_that_is_killed_end_too(tmp_path: Path, phantoms: Path) -> None:
+    data = {**STORM["data"], "cache": str(phantoms)}
+    file = write_scenario(tmp_path, STORM, rounds=400, data=data)
+    command = [
+        *COMMAND,
+        "compare",
+        file,
+        "--bounds",
+        "--seeds",
+        "1",
+        "--jobs",
+        "2",
+        "--out",
+        tmp_path / "out",
+    ]
+    with subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL) as comparison:
+        until = time.monotonic() + 60
+        while len(list(tmp_path.rglob("events.*"))) < 2 and time.monotonic() < until:
+            time.sleep(0.1)
+        started = processes.find_descendants(comparison.pid)
+        comparison.kill()
+    assert len(started) >= 5, "three reapers and two runs"
+    wait_until_gone([process.pid for process in started])
+
+
+MOMENTS = [
+    ("round 2/400", ("--ray-start", "fast")),
+    ("round 2/400", ("--executor", "local")),
+    *(
+        pytest.param(moment, ("--ray-start", start), marks=pytest.mark.slow)
+        for moment, start in (
+            ("starting Ray", "fast"),
+            ("importing torch", "fast"),
+            ("starting Ray", "plain"),
+            ("importing torch", "plain"),
+            ("round 2/400", "plain"),
+        )
+    ),
+]
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize(("moment", "arguments"), MOMENTS)
+def test_nothing_is_left_of_a_run_that_is_killed(
+    moment: str, arguments: tuple[str, ...], tmp_path: Path, short: Path, phantoms: Path
+) -> None:
+    changes: dict[str, Any] = {
+        "rounds": 400,
+        "incidents": [],
+        "cloud": None,
+        "data": {**STORM["data"], "cache": str(phantoms)},
+    }
+    file = write_scenario(tmp_path, STORM, **changes)
+    with Watched(file, *arguments, out=tmp_path / "out", temporary=short) as run:
+        run.until(moment)
+        time.sleep(0.5)
+        run.signal(signal.SIGKILL)
+        run.process.wait()
+        wait_until_gone([process.pid for process in run.seen])
+        until = time.monotonic() + PATIENCE
+        while strays(short) and time.monotonic() < until:
+            time.sleep(0.02)
+        assert strays(short) == []

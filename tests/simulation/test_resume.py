@@ -1,0 +1,80 @@
+"""A run that continues from a checkpoint ends as if it had never stopped."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.events import Event
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
+from p2pftl.simulation.conductor import Conductor, incident_events
+from p2pftl.simulation.local import LocalSwarm
+from p2pftl.strategies.aggregators import PushSum
+from p2pftl.strategies.codecs import TopK
+from p2pftl.strategies.pace import Asynchronous, Synchronous
+from p2pftl.strategies.partners import Epidemic
+from tests.protocol.test_device_link import UPGRADED, felt, ward
+from tests.toys import Outcome, Toy, Validated, make_outcome, play, storm
+
+POLICIES: Mapping[str, Mapping[str, Any]] = {
+    "synchronous": {"pace": Synchronous(4.0), "task": Validated},
+    "asynchronous": {"pace": Asynchronous(), "task": Validated},
+    "push-sum": {"pace": Asynchronous(), "aggregator": PushSum(), "partners": Epidemic(2)},
+    "top-k": {"pace": Synchronous(4.0), "codec": TopK(0.3)},
+}
+
+
+def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None = None) -> Outcome:
+    """Run a toy, and start it anew from a checkpoint after every `steps` reports."""
+    events: list[Event] = []
+    history = CheckpointHistory(folder / "checkpoints")
+    scripted = incident_events(run.world.timeline())
+    while True:
+        draw = None if shuffle is None else np.random.default_rng(shuffle + len(events))
+        swarm = LocalSwarm(shuffle=draw)
+        checkpoint = history.load_newest()
+        names = [name for name in run.names if checkpoint is None or name in checkpoint.files]
+        first = swarm.start(run, [names], CheckpointStore(folder / "revival"), checkpoint)
+        asked = iter(range(steps))
+        conductor = Conductor(
+            run.world,
+            swarm,
+            first,
+            scripted,
+            pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
+            saved=checkpoint.contents if checkpoint else None,
+        )
+        events += conductor
+        if not conductor.paused:
+            break
+        target = history.create_folder()
+        files = swarm.save_checkpoint(target)
+        history.commit(Checkpoint(target, files, conductor.save_state()))
+    return make_outcome(events, conductor)
+
+
+@pytest.mark.parametrize("steps", [3, 17, 50])
+@pytest.mark.parametrize("policy", POLICIES)
+def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_path: Path) -> None:
+    run = storm(**POLICIES[policy])
+    undisturbed = play(run, tmp_path / "undisturbed")
+    restarted = play_with_restarts(run, tmp_path, steps, shuffle=steps)
+    assert restarted.events == undisturbed.events
+    assert restarted.digest == undisturbed.digest
+    assert restarted.degraded == undisturbed.degraded
+
+
+@pytest.mark.parametrize(
+    "run",
+    [felt(), felt(mirror=ward(arrivals=None, troubles=UPGRADED)), felt(pace=Asynchronous())],
+    ids=["repaired", "upgraded", "asynchronous"],
+)
+def test_devices_and_arriving_studies_continue_too(run: Toy, tmp_path: Path) -> None:
+    undisturbed = play(run, tmp_path / "undisturbed")
+    restarted = play_with_restarts(run, tmp_path, 41)
+    assert restarted.events == undisturbed.events
+    assert restarted.digest == undisturbed.digest

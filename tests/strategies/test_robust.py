@@ -1,0 +1,149 @@
+"""The robust rules: their definitions, and the properties of ALGORITHMS.md's test table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.metrics import Metric
+from p2pftl.params import Vector
+from p2pftl.protocol.cloud_interfaces import Upload
+from p2pftl.protocol.interfaces import Aggregator, SharedModel, WeightedUpdate
+from p2pftl.registry import find_policy
+from p2pftl.strategies import robust
+from p2pftl.strategies.aggregators import WeightedMean
+from p2pftl.strategies.gates import GainGate, MergeTrial, filter_updates
+from p2pftl.strategies.server.fedavg import FedAvg
+from p2pftl.strategies.server.robust import RobustCloud
+from tests.toys import LAYOUT
+
+SYMMETRIC = ("median", "trimmed_mean", "krum", "multi_krum", "geometric_median")
+NAMES = (*SYMMETRIC, "centred_clipping", "cs_plus", "nna")
+every = pytest.mark.parametrize("name", NAMES)
+CLOUD = np.random.default_rng(0).standard_normal((7, 30)).astype(np.float32)
+
+
+def make_rule(name: str, liars: int = 2, **keys: Any) -> Any:
+    return find_policy("aggregator", name)(liars, **keys)
+
+
+def make_updates(rows: Any, weights: Sequence[float] = ()) -> list[WeightedUpdate]:
+    weights = weights or [1 / (len(rows) + 1)] * len(rows)
+    return [
+        WeightedUpdate(f"t{k}", 0, SharedModel(np.array(row, np.float32, ndmin=1)), weight, 9, 0.0)
+        for k, (row, weight) in enumerate(zip(rows, weights, strict=True), 1)
+    ]
+
+
+def merge(rule: Aggregator, rows: Any, weights: Sequence[float] = ()) -> tuple[Vector, list[float]]:
+    """Merge `rows`, of which the first is the own model."""
+    own = SharedModel(np.array(rows[0], np.float32, ndmin=1))
+    merged, given = rule.merge(own, make_updates(rows[1:], weights))
+    return merged.vector, list(given.values())
+
+
+@pytest.mark.parametrize(
+    ("rule", "value", "weights"),
+    [
+        (make_rule("median", 1), 3, [0, 1, 0, 0]),
+        (make_rule("trimmed_mean", 1), 11 / 3, [1 / 3, 1 / 3, 1 / 3, 0]),
+        (make_rule("krum", 1), 1, [1, 0, 0, 0]),  # scores 10, 5, 13, 52, 18058
+        (make_rule("multi_krum", 1), 11 / 4, [1 / 4, 1 / 4, 1 / 4, 0]),
+        (make_rule("nna", 2), 4 / 3, [1 / 3, 1 / 3, 0, 0]),
+        (make_rule("cs_plus", 1), 2, [1 / 5, 1 / 5, 3 / 35, 3 / 500]),  # radius 3
+        (make_rule("centred_clipping", 1), 2, [1 / 5, 1 / 5, 3 / 35, 3 / 500]),
+        (make_rule("centred_clipping", 1, radius=2), 7 / 5, [1 / 5, 2 / 15, 2 / 35, 1 / 250]),
+    ],
+)
+def test_rules_give_the_values_computed_by_hand(rule: Any, value: float, weights: Any) -> None:
+    merged, given = merge(rule, [0, 1, 3, 7, 100])
+    assert merged == pytest.approx([value])
+    assert given == pytest.approx(weights)
+
+
+def test_the_median_of_an_even_number_is_the_mean_of_the_middle(monkeypatch: Any) -> None:
+    monkeypatch.setattr(robust, "COLUMNS_AT_ONCE", 7)
+    assert merge(make_rule("median"), CLOUD[:6])[0] == pytest.approx(np.median(CLOUD[:6], axis=0))
+
+
+def test_the_geometric_median_is_where_the_directions_to_all_models_cancel() -> None:
+    offsets = CLOUD - merge(make_rule("geometric_median", iterations=50), CLOUD)[0]
+    pull = (offsets / np.linalg.norm(offsets, axis=1, keepdims=True)).sum(axis=0)
+    assert np.linalg.norm(pull) < 1e-4
+
+
+def test_cs_plus_counts_the_largest_weights_as_the_liars() -> None:
+    # 0.7 - 2 * 0.3 leaves the nearest neighbour to set the radius
+    assert merge(make_rule("cs_plus", 1), [0, 1, 2, 3, 9], [0.1, 0.1, 0.2, 0.3])[
+        0
+    ] == pytest.approx([0.7])
+
+
+@pytest.mark.parametrize("name", ["trimmed_mean", "multi_krum", "cs_plus", "nna"])
+def test_without_liars_these_rules_are_the_mean(name: str) -> None:
+    mean = merge(WeightedMean(), CLOUD)[0]
+    assert merge(make_rule(name, 0), CLOUD)[0] == pytest.approx(mean, abs=1e-6)
+
+
+@every
+def test_order_changes_no_bit_even_among_equal_models(name: str) -> None:
+    own, updates = SharedModel(CLOUD[0]), make_updates([*CLOUD[1:5], -CLOUD[1], CLOUD[1]])
+    first, weights = make_rule(name).merge(own, updates)
+    for seed in range(5):
+        shuffled = [updates[k] for k in np.random.default_rng(seed).permutation(6)]
+        second, again = make_rule(name).merge(own, shuffled)
+        assert (second.vector.tobytes(), again) == (first.vector.tobytes(), weights)
+
+
+@every
+def test_moving_all_models_moves_the_result(name: str) -> None:
+    rule = make_rule(name)
+    assert merge(rule, CLOUD + 5)[0] == pytest.approx(merge(rule, CLOUD)[0] + 5, abs=1e-4)
+
+
+@every
+@pytest.mark.parametrize("lie", [1e9, 3e38])
+def test_two_huge_lies_of_six_move_no_further_than_honest_models(name: str, lie: float) -> None:
+    rows, honest = CLOUD.copy(), CLOUD[:5]
+    rows[5:] = lie
+    merged, weights = merge(make_rule(name), rows)
+    spread = np.linalg.norm(honest - honest.mean(axis=0), axis=1).max()
+    assert np.linalg.norm(merged - honest.mean(axis=0)) < spread
+    assert max(weights[4:]) < 1e-8
+
+
+@every
+def test_with_too_few_updates_the_own_model_stays_and_all_weights_are_zero(name: str) -> None:
+    rule = make_rule(name)
+    needed = {"krum": 6, "multi_krum": 6, "cs_plus": 5}.get(name, 4)
+    assert (rule.count_possible_liars(needed - 1), rule.count_possible_liars(needed)) == (1, 2)
+    merged, weights = merge(rule, CLOUD[:needed])
+    assert (merged.tobytes(), weights) == (CLOUD[0].tobytes(), [0.0] * (needed - 1))
+    assert any(merge(rule, CLOUD[needed::-1])[1])
+
+
+def test_a_gate_tries_single_updates_although_the_rule_would_merge_none() -> None:
+    own = SharedModel(np.zeros(1, np.float32))
+    trial = MergeTrial(GainGate(), Metric("accuracy"), lambda model: float(model[0]), own.vector)
+    accepted = filter_updates(trial, make_rule("nna", 1), own, make_updates([1, -1, 2]))
+    assert [update.sender for update in accepted] == ["t1", "t3"]
+
+
+@pytest.mark.parametrize("name", SYMMETRIC)
+def test_one_lying_upload_does_not_ruin_the_cloud(name: str) -> None:
+    rows = np.random.default_rng(1).standard_normal((6, LAYOUT.size)).astype(np.float32)
+    uploads = {f"t{k}": Upload(row, ((0, LAYOUT.size),), 10) for k, row in enumerate(rows)}
+    uploads["t0"] = replace(uploads["t0"], values=rows[0] + 1e6, samples=10**9)
+    assert abs(FedAvg().aggregate(uploads, LAYOUT, {}).models["t1"][0]).min() > 1e5
+    cloud = RobustCloud(make_rule(name, 1))
+    reply = cloud.aggregate(uploads, LAYOUT, {})
+    assert abs(reply.models["t1"][0]).max() <= abs(rows).max()
+    assert reply.metrics is not None
+    assert reply.metrics["weight_t0"] < 1e-5
+    uploads["t0"] = Upload(rows[0, :1], ((0, 1),), 10)
+    assert list(cloud.aggregate(uploads, LAYOUT, {}).models) == ["t1", "t2", "t3", "t4", "t5"]
+    assert not cloud.aggregate({key: uploads[key] for key in ("t1", "t2")}, LAYOUT, {}).models
