@@ -1,0 +1,4 @@
+"""The `p2pftl` command line: options, help and exit codes, without logic of its own.
+
+May import every package below `api`. Slow imports stand inside the commands that need them.
+"""

@@ -1,1 +1,4 @@
-"""Trained models outside their run: load them, let them answer, export them."""
+"""Use trained models outside their run: load, predict and export.
+
+May import `runner` and the packages below it.
+"""

@@ -1,0 +1,4 @@
+"""Advance twins and cloud through virtual time, in this process or in Ray actors.
+
+May import `scenario` and the packages below it; only `simulation.ray` imports Ray.
+"""

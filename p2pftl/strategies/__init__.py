@@ -1,0 +1,6 @@
+"""Built-in policies: aggregators, robust rules, codecs, partner selection, pace and gates.
+
+`server` holds the cloud's strategies and `knowledge` the knowledge transfer methods.
+
+May import `protocol`, which defines their interfaces, and the packages below it.
+"""

@@ -1,1 +1,4 @@
-"""Sinks that write the curves of a run for TensorBoard, MLflow and Weights & Biases."""
+"""Event sinks that log learning curves to TensorBoard, MLflow and Weights & Biases.
+
+May import `runner` and the packages below it.
+"""

@@ -1,0 +1,4 @@
+"""Read CT slices from DICOM files: headers, series selection and Hounsfield units.
+
+May import pydicom and the shared modules of `data`.
+"""

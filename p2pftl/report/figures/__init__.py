@@ -1,6 +1,6 @@
-"""The charts of a run's report as files for a paper: PDF, SVG, PNG, and their numbers as CSV.
+"""Export the charts of a report for papers: PDF, SVG, PNG, and their data as CSV.
 
-The numbers are those of the report. Only drawing needs matplotlib (extra `figures`).
+May import the rest of `report` and the packages below it; matplotlib only when a figure is drawn.
 """
 
 from p2pftl.report.figures.catalog import list_figures

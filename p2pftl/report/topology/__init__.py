@@ -1,0 +1,4 @@
+"""Draw a topology as text, SVG or PNG.
+
+May import `world`.
+"""

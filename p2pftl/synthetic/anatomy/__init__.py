@@ -1,1 +1,4 @@
-"""Thorax phantom: the 3-D anatomy of synthetic patients, rendered as axial slices in HU."""
+"""The 3-D thorax anatomy of synthetic patients, rendered as axial slices in HU.
+
+May import `data.contrast` and the root modules.
+"""
