@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from p2pftl.params import Vector
 
+Bytes = npt.NDArray[np.uint8]
 AggregatorState = Mapping[str, float | npt.NDArray[Any]]
 """What an aggregator remembers from merge to merge, by name: numbers and numpy arrays.
 

@@ -29,7 +29,7 @@ from p2pftl.errors import FrameError
 from p2pftl.params import count_elements
 from p2pftl.protocol.checkpoint import EMPTY_VECTOR
 from p2pftl.protocol.event_queue import QueueEventKind, StepResult
-from p2pftl.protocol.interfaces import SharedModel, WeightedUpdate
+from p2pftl.protocol.interfaces import Bytes, SharedModel, WeightedUpdate
 from p2pftl.protocol.merging import build_merged_event
 from p2pftl.protocol.messaging import (
     RoundState,
@@ -57,7 +57,6 @@ from p2pftl.protocol.transport.mailbox import ReceivedUpdate
 from p2pftl.protocol.transport.messages import MASK_KINDS, FrameHeader, hash_payload
 from p2pftl.protocol.transport.value_checks import clip_variances
 from p2pftl.protocol.twin import NO_PAYLOAD, Twin
-from p2pftl.strategies.codecs import Bytes
 
 KEPT_OFFERS = 3  # rounds; a receiver that is further behind finds only newer values
 MAX_LAG = 2  # rounds by which values may be older than the sum that they fill up

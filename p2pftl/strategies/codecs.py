@@ -12,12 +12,11 @@ from annotated_types import Gt, Interval, Le
 
 from p2pftl.errors import FrameError
 from p2pftl.params import Vector
-from p2pftl.protocol.interfaces import DecodedPayload
+from p2pftl.protocol.interfaces import Bytes, DecodedPayload
 
 _MAX_INT8_MAGNITUDE = np.float32(3.4e38)
 """Largest magnitude for which 127 steps of 1/127 of it do not overflow float32."""
 
-Bytes = npt.NDArray[np.uint8]
 Positions = npt.NDArray[np.int64]
 
 

@@ -18,6 +18,7 @@ from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample, Window, stack_targets
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
+from p2pftl.data.dicom.patient_ids import SHARED_ID, identify_patients
 from p2pftl.data.dicom.pixels import PADDING_HU, read_hounsfield
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_file import open_slices
@@ -34,9 +35,7 @@ from p2pftl.data.findings import (
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.manifest import Manifest, check_has_table, find_amounts, read_manifest
 from p2pftl.data.patients import (
-    SHARED_ID,
     hash_samples,
-    identify_patients,
     merge_keys,
     pseudonymize_keys,
 )

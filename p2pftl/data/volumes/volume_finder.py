@@ -18,10 +18,11 @@ from p2pftl.data.dicom.folder import (
     group_by_series,
     inspect_pixels,
 )
+from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.files import check_regular_file, list_files, translate_os_error
 from p2pftl.data.findings import Finding, NotASliceError, Reason, count_reasons, explain_omission
-from p2pftl.data.patients import identify_patients, merge_keys
+from p2pftl.data.patients import merge_keys
 from p2pftl.data.volumes.dicom_series import (
     FileKind,
     find_series_fault,

@@ -24,10 +24,10 @@ from p2pftl.report.pages import (
     twin_page,
 )
 from p2pftl.report.pages.sections import ReportData
+from p2pftl.report.pages.secure_aggregation_section import render_masks_lead, render_masks_section
 from p2pftl.report.pages.twin_page import TwinReport
 from p2pftl.results import device_logs, record, summary
 from p2pftl.results.history import RunHistory, build_history
-from p2pftl.results.secure_aggregation import render_masks_lead, render_masks_section
 from p2pftl.results.summary import SummaryDict
 from p2pftl.scanner.simulator.faults import FAULT_KINDS
 

@@ -10,7 +10,6 @@ import networkx as nx
 from p2pftl.attacks.interfaces import list_liars
 from p2pftl.attacks.protocol import FalseRound, Silence
 from p2pftl.registry import get_policy_name
-from p2pftl.results.formatting import format_count
 from p2pftl.scenario.checks.attacks import Mistake
 from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.knowledge.policies import has_extra_parameters
@@ -19,6 +18,7 @@ from p2pftl.strategies.partners import NoPartners
 from p2pftl.strategies.robust import RobustAggregator
 from p2pftl.strategies.server.robust import RobustCloud
 from p2pftl.tasks.interfaces import join_names
+from p2pftl.terminal_text import format_count
 from p2pftl.world.topology import CLOUD, Topology
 
 CHECKED_ROUNDS = 16

@@ -1,0 +1,84 @@
+"""Assign DICOM slices to patients, also where PatientID is missing, shared or reused."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.findings import Reason
+from p2pftl.data.patients import merge_keys
+
+MANY_STUDIES = 20  # under one id; more than follow-up of one patient usually brings
+# what de-identification writes for everybody; with a number or other letters it is a pseudonym
+_PLACEHOLDER = re.compile(
+    r"(anon(ym(e|ous|i[sz]ed?|isiert)?)?|unknown|none|null|n/?a|no ?id|removed|de-?identified"
+    r"|patient|id|[0x\W_])+",
+    re.IGNORECASE,
+)
+_NAME_THEM = "a column patient in the table overrides this"
+_NO_ID = Reason("E306", "have no PatientID: each study counts as one patient")
+_ONE_ID = Reason(
+    "E306", f"have one PatientID for everybody: each study counts as one patient; {_NAME_THEM}"
+)
+_MANY = Reason(
+    "E306", f"are of a patient with {MANY_STUDIES} studies or more: is the PatientID shared?"
+)
+SHARED_ID = Reason(
+    "E306",
+    f"have a PatientID that another institution uses too: counted as other people; {_NAME_THEM}",
+)
+
+
+def identify_patients(
+    headers: Sequence[SliceHeader], names: Sequence[str]
+) -> tuple[list[str], list[Reason]]:
+    """Return a key of the patient of each slice, and what was guessed, once for each slice.
+
+    Args:
+        headers: header of each slice
+        names: patient of each slice as the user's table names it, "" if it does not
+    """
+    by_id: dict[str, list[SliceHeader]] = defaultdict(list)
+    for header in headers:
+        by_id[header.patient].append(header)
+    people = {
+        key: _tell_people_apart(group, _is_for_everybody(key, by_id))
+        for key, group in by_id.items()
+    }
+    keys, reasons = [], []
+    for header, name in zip(headers, names, strict=True):
+        by_study, reason = people[header.patient]
+        keys.append(f"1{name}" if name else by_study[header.study or header.series])
+        reasons += [reason] if reason and not name else []
+    return keys, reasons
+
+
+def _is_for_everybody(patient: str, ids: Collection[str]) -> bool:
+    """Return whether a PatientID is the only one of `ids`, or a placeholder."""
+    is_numbered = patient.endswith("0") and f"{patient[:-1]}1" in ids  # pseudonyms from 0
+    return len(ids) == 1 or (bool(_PLACEHOLDER.fullmatch(patient)) and not is_numbered)
+
+
+def _tell_people_apart(
+    headers: Sequence[SliceHeader], is_for_everybody: bool
+) -> tuple[dict[str, str], Reason | None]:
+    """Return study -> key of its patient, for slices with one PatientID; and what was guessed.
+
+    The first digit of a key keeps patients and studies apart.
+    """
+    patient = headers[0].patient
+    studies = {header.study or header.series: header for header in headers}
+    if (is_for_everybody and len(studies) > 1) or not patient:
+        return {study: f"2{study}" for study in studies}, _ONE_ID if patient else _NO_ID
+    has_issuers = all(header.issuer for header in studies.values())
+    origins = [h.issuer if has_issuers else h.institution for h in studies.values()]
+    origins = [re.sub(r"[\W_]", "", name.casefold()) for name in origins]  # typed at each scanner
+    if not all(origins):
+        origins = [""] * len(origins)
+    # the same id and birthday at two institutions are one person who went to both
+    origins = merge_keys(origins, [header.birth_date for header in studies.values()])
+    if len(set(origins)) > 1:
+        return {s: f"1{patient}\0{o}" for s, o in zip(studies, origins, strict=True)}, SHARED_ID
+    return dict.fromkeys(studies, f"1{patient}"), _MANY if len(studies) >= MANY_STUDIES else None
