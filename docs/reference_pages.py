@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import p2pftl
+from p2pftl import codes
 from p2pftl.scenario.schema import build_json_schema
 
 Schema = dict[str, Any]
@@ -143,12 +144,15 @@ def find_messages(source: str) -> Iterator[tuple[str, str]]:
             match node:
                 case ast.Assign(targets=[ast.Name(id=name)], value=value):
                     texts[name] = _render_text(value, texts)
-                case ast.Call(args=[ast.Constant(value=str(code)), *rest], keywords=keywords):
+                case ast.Call(
+                    args=[ast.Attribute(value=ast.Name(id="codes"), attr=code), *rest],
+                    keywords=keywords,
+                ):
                     parts = [*rest, *(word.value for word in keywords if word.arg == "fix")]
                     shown = [_render_text(part, texts) for part in parts]
                     text = "; ".join(part for part in shown if re.search("[a-z]", part))
-                    if re.fullmatch(r"E\d{3}", code) and text:
-                        yield code, text
+                    if text:
+                        yield getattr(codes, code), text
 
 
 def _render_text(node: ast.expr, texts: dict[str, str]) -> str:

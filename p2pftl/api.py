@@ -13,7 +13,7 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from p2pftl import events
+from p2pftl import codes, events
 from p2pftl.errors import CheckpointError, UsageError, suggest_name
 from p2pftl.inference import trained_model
 from p2pftl.policy_files import PolicyFile, provide_policy_file
@@ -71,13 +71,15 @@ def run(
     from p2pftl.runner.run import DEGRADED, DONE, run_scenario
 
     if executor not in ("local", "ray"):
-        raise UsageError("E613", f"executor is {executor}", fix="allowed: local, ray")
+        raise UsageError(
+            codes.INVALID_OPTIONS, f"executor is {executor}", fix="allowed: local, ray"
+        )
     file = None if isinstance(scenario, Mapping) else Path(scenario).expanduser()
     folder, resume = None if out is None else Path(out).expanduser(), False
     if file and file.is_dir():
         if folder:
             problem = "out cannot be changed when a run continues"
-            raise UsageError("E613", problem, fix="leave it out")
+            raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave it out")
         folder, file, resume = file, file / SCENARIO_FILE, True
     elif file and folder:
         check_outside_scenario(folder, file, "run")
@@ -112,14 +114,16 @@ def open(path: PathOrText) -> Run:
         content = (folder / SUMMARY_FILE).read_bytes()
     except (OSError, ValueError):
         fix = "give the folder of a run that has ended or was interrupted"
-        raise CheckpointError("E501", f"no {SUMMARY_FILE} here", where=str(path), fix=fix) from None
+        raise CheckpointError(
+            codes.RUN_NOT_FOUND, f"no {SUMMARY_FILE} here", where=str(path), fix=fix
+        ) from None
     try:
         opened = Run(folder, json.loads(content))
         opened._repr_html_()  # reads all that the methods rely on, so that none fails later
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         problem = f"its {SUMMARY_FILE} is damaged, or not that of a run of p2pftl"
         fix = "give the folder of a run; p2pftl run --resume FOLDER writes its summary again"
-        raise CheckpointError("E502", problem, where=str(path), fix=fix) from None
+        raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix=fix) from None
     return opened
 
 
@@ -202,7 +206,9 @@ class Run:
         ours, theirs = self.summary["mean"], other.summary["mean"]
         keys = [key for key in ours if None not in (ours[key], theirs.get(key))]
         if not keys:
-            raise UsageError("E613", "the runs have no metric in common", fix="compare like tasks")
+            raise UsageError(
+                codes.INVALID_OPTIONS, "the runs have no metric in common", fix="compare like tasks"
+            )
         names = [self.path.name, other.path.name]
         names = [str(self.path), str(other.path)] if names[0] == names[1] else names
         rows = [(key, ours[key], theirs[key], ours[key] - theirs[key]) for key in keys]
@@ -268,7 +274,9 @@ class Model:
 
         masks = Path(masks).expanduser()
         if "masks" in self._trained.task.data_kinds and masks.exists():
-            raise UsageError("E601", "exists", where=str(masks), fix="choose another folder")
+            raise UsageError(
+                codes.OUTPUT_EXISTS, "exists", where=str(masks), fix="choose another folder"
+            )
         lists = ([path] if isinstance(path, str | PathLike) else path for path in paths)
         files = [Path(path).expanduser() for part in lists for path in part]
         try:
@@ -293,7 +301,9 @@ class Model:
         from p2pftl.inference.export import FORMATS, export_model
 
         if format not in FORMATS:
-            raise UsageError("E613", f"no format {format}", fix=suggest_name(format, FORMATS))
+            raise UsageError(
+                codes.INVALID_OPTIONS, f"no format {format}", fix=suggest_name(format, FORMATS)
+            )
         folder = Path(out or self._trained.path.parent).expanduser()
         file, check = export_model(self._trained, format, folder)
         print_text(f"model {file} ({check})")
@@ -356,7 +366,11 @@ def _convert_to_plain(value: Any) -> Any:
     if hasattr(value, "tolist"):
         return value.tolist()
     problem = f"a setting is a {type(value).__name__}"
-    raise UsageError("E613", problem, fix='give a class as classes={"MyNet": MyNet}, model="MyNet"')
+    raise UsageError(
+        codes.INVALID_OPTIONS,
+        problem,
+        fix='give a class as classes={"MyNet": MyNet}, model="MyNet"',
+    )
 
 
 @contextmanager
@@ -377,7 +391,7 @@ def _make_table(rows: list[Any], columns: list[str] | None) -> DataFrame:
         import pandas  # an extra of its own
     except ImportError:
         fix = 'pip install "p2pftl[pandas]"'
-        raise UsageError("E620", "tables need pandas", fix=fix) from None
+        raise UsageError(codes.CANNOT_USE_MODEL, "tables need pandas", fix=fix) from None
     return pandas.DataFrame(rows, columns=columns)
 
 

@@ -12,7 +12,7 @@ class P2pftlError(Exception):
     Never put a raw DICOM value, patient text or another exception's message into an argument.
 
     Args:
-        code: number in the error catalogue, such as "E109"
+        code: a constant of `p2pftl.codes`
         problem: what was found and what is allowed
         where: place of the error, such as "quickstart.yaml:12:3", or ""
         fix: how to fix it, or ""

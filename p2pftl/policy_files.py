@@ -22,6 +22,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 
 CODE_FOLDER = "code"
@@ -116,7 +117,9 @@ class OwnFunction:
         if not callable(function):
             names = [key for key, value in vars(module).items() if callable(value)]
             fix = suggest_name(self.name, names) if names else "define it there"
-            raise ScenarioError("E126", f"no function {self.name} in {self.file.path}", fix=fix)
+            raise ScenarioError(
+                codes.UNKNOWN_POLICY, f"no function {self.name} in {self.file.path}", fix=fix
+            )
         return cast("Callable[..., Any]", function)
 
 
@@ -203,7 +206,7 @@ def find_policy_file(reference: str, folder: Path) -> tuple[PolicyFile, str]:
     parts = re.fullmatch(REFERENCE_PATTERN, reference)
     if parts is None:
         raise ScenarioError(
-            "E126",
+            codes.UNKNOWN_POLICY,
             "must be the name of a policy, or FILE:CLASS",
             fix='for example use: "my_file:MyClass", for MyClass of my_file.py beside the scenario',
         )
@@ -211,7 +214,7 @@ def find_policy_file(reference: str, folder: Path) -> tuple[PolicyFile, str]:
     file = _read_policy_file(stem, folder)
     if sha256 not in (None, file.sha256):
         raise ScenarioError(
-            "E139",
+            codes.USER_CODE_NOT_LOADED,
             f"{file.path} has changed: its SHA-256 is {file.sha256}",
             fix="restore the original file, or remove @sha256:... to use this one",
         )
@@ -239,7 +242,7 @@ def load_policy_class(reference: str, folder: Path, protocol: type) -> type:
     }
     if name not in classes:
         fix = suggest_name(name, classes) if classes else "define it there"
-        raise ScenarioError("E126", f"no class {name} in {file.path}", fix=fix)
+        raise ScenarioError(codes.UNKNOWN_POLICY, f"no class {name} in {file.path}", fix=fix)
     _check_policy_class(classes[name], protocol)
     return classes[name]
 
@@ -263,7 +266,7 @@ def _read_policy_file(stem: str, folder: Path) -> PolicyFile:
         names = [file.stem for place in folders if place.is_dir() for file in place.glob("*.py")]
         hint = suggest_name(stem, names)
         raise ScenarioError(
-            "E139",
+            codes.USER_CODE_NOT_LOADED,
             f"no file {stem}.py beside the scenario",
             fix=hint if hint.startswith("did") else f"put it into {folder}",
         )
@@ -271,7 +274,9 @@ def _read_policy_file(stem: str, folder: Path) -> PolicyFile:
         return PolicyFile(str(paths[0]), paths[0].read_bytes())
     except OSError as error:
         raise ScenarioError(
-            "E139", f"{paths[0]} cannot be read (errno {error.errno})", fix="check its permissions"
+            codes.USER_CODE_NOT_LOADED,
+            f"{paths[0]} cannot be read (errno {error.errno})",
+            fix="check its permissions",
         ) from None
 
 
@@ -297,7 +302,9 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
         if isinstance(error, ImportError):
             fix = "the file can import installed packages, but not other files beside it"
         raise ScenarioError(
-            "E139", f"cannot be imported: {type(error).__name__} at {place}: {text}", fix=fix
+            codes.USER_CODE_NOT_LOADED,
+            f"cannot be imported: {type(error).__name__} at {place}: {text}",
+            fix=fix,
         ) from None
 
 
@@ -312,7 +319,7 @@ def _check_policy_class(policy_class: type, protocol: type) -> None:
         or policy_class.__setattr__ is object.__setattr__  # not frozen
     ):
         raise ScenarioError(
-            "E126",
+            codes.UNKNOWN_POLICY,
             f"{policy_class.__name__} is not a frozen dataclass",
             fix="write @dataclass(frozen=True) above the class",
         )
@@ -322,7 +329,7 @@ def _check_policy_class(policy_class: type, protocol: type) -> None:
     missing |= getattr(policy_class, "__abstractmethods__", frozenset())
     if missing:
         raise ScenarioError(
-            "E126",
+            codes.UNKNOWN_POLICY,
             f"{policy_class.__name__} lacks {', '.join(sorted(missing))}",
             fix=f"see {protocol.__module__}.{protocol.__name__}",
         )

@@ -13,6 +13,7 @@ from functools import cache
 from importlib import import_module
 from importlib.metadata import distributions
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 
 INTERFACES = (
@@ -76,7 +77,9 @@ def find_policy(interface: str, name: str) -> type:
     policies = list_policies(interface)
     if name not in policies:
         raise ScenarioError(
-            "E126", f"{interface}.use = {name}: no such policy", fix=suggest_name(name, policies)
+            codes.UNKNOWN_POLICY,
+            f"{interface}.use = {name}: no such policy",
+            fix=suggest_name(name, policies),
         )
     module, _, qualname = policies[name].partition(":")
     policy_class: type = getattr(import_module(module), qualname)

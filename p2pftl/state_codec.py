@@ -18,6 +18,7 @@ import msgpack
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError
 
 STATE_MAGIC, STATE_SCHEMA = b"P2TS", 5
@@ -71,7 +72,9 @@ def unpack_state(data: bytes | memoryview, types: Iterable[type] = ()) -> Any:
         return _unpack(body[:size], _ArrayReader(body[size:]), known)
     except (KeyError, TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
         raise CheckpointError(
-            "E505", "a saved state has fields that are not known", fix=VERSION_HINT
+            codes.INCOMPATIBLE_VERSION,
+            "a saved state has fields that are not known",
+            fix=VERSION_HINT,
         ) from error
 
 
@@ -89,12 +92,14 @@ def check_state_file(data: memoryview) -> None:
         ):
             if schema != STATE_SCHEMA:
                 raise CheckpointError(
-                    "E505",
+                    codes.INCOMPATIBLE_VERSION,
                     f"a saved state has schema {schema}, this is {STATE_SCHEMA}",
                     fix=VERSION_HINT,
                 )
             return
-    raise CheckpointError("E502", "a saved state is damaged", fix="run the scenario again")
+    raise CheckpointError(
+        codes.DAMAGED_STATE, "a saved state is damaged", fix="run the scenario again"
+    )
 
 
 def join_pieces(pieces: Sequence[bytes | memoryview]) -> memoryview:

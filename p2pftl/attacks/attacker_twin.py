@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.attacks.interfaces import Attack, LiarView, ScriptedAttack, list_liars
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.interfaces import CurrentData
@@ -153,7 +154,11 @@ class LyingTwin(Twin):
                 forged = np.asarray(attack.forge_model(view))
             if forged.shape != own.shape:
                 problem = f"{type(attack).__name__}.forge_model returned shape {forged.shape}"
-                raise ScenarioError("E160", problem, fix=f"return shape {own.shape}, as view.own")
+                raise ScenarioError(
+                    codes.ATTACK_SHAPE_MISMATCH,
+                    problem,
+                    fix=f"return shape {own.shape}, as view.own",
+                )
             own = forged.clip(-LARGEST_VALUE, LARGEST_VALUE).astype(np.float32)
         return own
 

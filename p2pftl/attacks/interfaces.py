@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, MinLen
 
+from p2pftl import codes
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import ScenarioError
 from p2pftl.metrics import Metric
@@ -118,7 +119,9 @@ class ScriptedAttack:
     def __post_init__(self) -> None:
         if self.until is not None and self.until <= self.at:
             problem = f"the attack ends at {self.until:g} s, but begins at {self.at:g} s"
-            raise ScenarioError("E121", problem, fix="make `until` later than `at`")
+            raise ScenarioError(
+                codes.INVALID_INCIDENT_TIME, problem, fix="make `until` later than `at`"
+            )
 
     def is_active(self, t: float) -> bool:
         """Return whether the twins lie in a round that starts at virtual time `t`."""

@@ -17,6 +17,7 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
+from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.audit.attacks import score_patients
 from p2pftl.audit.candidates import Candidates
@@ -67,7 +68,9 @@ def audit_run(
     files = {file.stem: file for file in sorted((run / MODELS_FOLDER).glob("*.safetensors"))}
     if not files or summary["status"] not in ("done", "degraded"):
         fix = "let it finish, with models: all or trained"
-        raise UsageError("E630", "the run has no final models", where=str(run), fix=fix)
+        raise UsageError(
+            codes.AUDIT_NEEDS_MODELS, "the run has no final models", where=str(run), fix=fix
+        )
     plan = _restore_plan(run)
     twins = dict(_read_candidates(plan))
     models = {
@@ -77,7 +80,12 @@ def audit_run(
     }
     if not models:
         problem = "no twin has validation patients, with whom its own are compared"
-        raise UsageError("E631", problem, where=str(run), fix="give twins at least 3 patients")
+        raise UsageError(
+            codes.AUDIT_NEEDS_VALIDATION,
+            problem,
+            where=str(run),
+            fix="give twins at least 3 patients",
+        )
     scenario = replace(plan.scenario, rounds=summary.get("stopped_after") or plan.scenario.rounds)
     scores = score_patients(scenario, twins, models, shadows, progress)
     is_member = np.concatenate([twins[name].is_member for name in models])
@@ -88,7 +96,9 @@ def audit_run(
         write_atomically(run / AUDIT_FILE, json.dumps(document, indent=2) + "\n")
     except OSError as error:
         problem = f"cannot be written (errno {error.errno})"
-        raise CheckpointError("E510", problem, where=str(run / AUDIT_FILE)) from None
+        raise CheckpointError(
+            codes.OUTPUT_NOT_WRITABLE, problem, where=str(run / AUDIT_FILE)
+        ) from None
     write_run_report(run)
     return document
 
@@ -118,7 +128,7 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
         task = factory.build_task(name, {"train": cohort})
         if not isinstance(task, LocalTask):
             problem, fix = "the task has no loss for one image", "derive it from NetworkTask"
-            raise UsageError("E632", problem, where="task", fix=fix)
+            raise UsageError(codes.AUDIT_UNSUPPORTED_TASK, problem, where="task", fix=fix)
         patients = group_rows(samples, "patient")
         is_member = np.array([rows[0] < len(shard.train) for rows in patients])
         labels = np.array([samples[rows[0]].label for rows in patients])
@@ -138,7 +148,9 @@ def _load_vector(task: LocalTask, file: Path) -> Vector:
     known = saved.keys() & initial.keys()
     if not known or any(saved[name].shape != initial[name].shape for name in known):
         fix = "run the scenario again"
-        raise CheckpointError("E502", "is no model of this run", where=str(file), fix=fix)
+        raise CheckpointError(
+            codes.DAMAGED_STATE, "is no model of this run", where=str(file), fix=fix
+        )
     return layout.flatten({name: saved.get(name, values) for name, values in initial.items()})
 
 

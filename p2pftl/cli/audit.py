@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from p2pftl import codes
 from p2pftl.errors import UsageError
 from p2pftl.terminal_text import print_text
 
@@ -28,7 +29,7 @@ def audit(
     """Attack the models of a run: do they tell which patients they were trained on?"""
     if shadows % 2 or shadows == 2:
         problem = f"--shadows is {shadows}, and every patient is in half of them"
-        raise UsageError("E613", problem, fix="use an even number from 4, or 0")
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="use an even number from 4, or 0")
     from p2pftl.learning.torch_setup import prepare_torch
 
     prepare_torch()  # before anything imports torch

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from p2pftl import codes
 from p2pftl.errors import UsageError, suggest_name
 from p2pftl.terminal_text import print_text
 
@@ -68,7 +69,7 @@ def figures(
     for kind in kinds:
         if kind not in FORMATS:
             fix = f"allowed: {', '.join(FORMATS)}"
-            raise UsageError("E613", f"--format {kind}: no such format", fix=fix)
+            raise UsageError(codes.INVALID_OPTIONS, f"--format {kind}: no such format", fix=fix)
     available = _list_figures(folder)
     names = _select_names(list(available), _split_lists(only))
     out = out or folder / FIGURES_FOLDER
@@ -121,6 +122,8 @@ def _select_names(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
             twin = pattern.partition("/")[0]
             near = [name for name in names if name.startswith(f"{twin}/")] or of_run
             raise UsageError(
-                "E613", f"--only {pattern}: no such figure", fix=suggest_name(pattern, near)
+                codes.INVALID_OPTIONS,
+                f"--only {pattern}: no such figure",
+                fix=suggest_name(pattern, near),
             )
     return [name for name in names if any(fnmatchcase(name, each) for each in patterns)] or of_run

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from p2pftl import codes
 from p2pftl.errors import UsageError
 from p2pftl.terminal_text import print_text
 
@@ -30,17 +31,21 @@ def keys(
     for name in names:
         if not NAME_PATTERN.fullmatch(name):
             fix = "use the name of a twin in the scenario, such as ct-01, or cloud"
-            raise UsageError("E613", f"{name[:80]!r} is no name of a participant", fix=fix)
+            raise UsageError(
+                codes.INVALID_OPTIONS, f"{name[:80]!r} is no name of a participant", fix=fix
+            )
         for file in (out / f"{name}{PRIVATE_SUFFIX}", out / f"{name}{PUBLIC_SUFFIX}"):
             if os.path.lexists(file):
                 fix = "keys are never written over: remove it, or choose another --out"
-                raise UsageError("E601", "exists", where=str(file), fix=fix)
+                raise UsageError(codes.OUTPUT_EXISTS, "exists", where=str(file), fix=fix)
     for name in dict.fromkeys(names):
         try:
             write_key_files(out, name, PrivateKeys())
         except OSError as error:
             problem = f"cannot be written (errno {error.errno})"
-            raise UsageError("E510", problem, where=str(out), fix="choose another --out") from None
+            raise UsageError(
+                codes.OUTPUT_NOT_WRITABLE, problem, where=str(out), fix="choose another --out"
+            ) from None
         public = out / f"{name}{PUBLIC_SUFFIX}"
         print_text(f"{public} SHA-256 {hashlib.sha256(public.read_bytes()).hexdigest()}")
     print_text(

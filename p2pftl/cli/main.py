@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperGroup
 
+from p2pftl import codes
 from p2pftl.cli import audit, compare, figures, keys, models
 from p2pftl.cli.compare import Executor
 from p2pftl.cli.scanner import commands as twin
@@ -83,12 +84,18 @@ class ErrorHandlingGroup(TyperGroup):
             if isinstance(error, OSError) and error.errno in PATH_ERRNOS:
                 name = str(error.filename or "")[:MAX_NAME_LENGTH]
                 reason = f"cannot be used: {os.strerror(error.errno).lower()}"
-                _print_error(str(UsageError("E102", reason, where=name, fix="give another path")))
+                _print_error(
+                    str(
+                        UsageError(
+                            codes.FILE_NOT_ACCESSIBLE, reason, where=name, fix="give another path"
+                        )
+                    )
+                )
                 raise typer.Exit(2) from None
             if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS:
                 _close_stdout()
                 reason = f"cannot write: {os.strerror(error.errno)}"
-                _print_error(str(CheckpointError("E509", reason, fix="free some space")))
+                _print_error(str(CheckpointError(codes.DISK_FULL, reason, fix="free some space")))
                 raise typer.Exit(2) from None
             _print_error(_log_unexpected_error(error))
             raise typer.Exit(1) from None
@@ -306,7 +313,7 @@ def topology(
     """Draw the network graph of a scenario."""
     if out is not None and out.suffix.lower() not in (".svg", ".png"):
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             f"cannot draw a {out.suffix or 'file without suffix'}",
             where=str(out),
             fix="end it with .svg or .png",
@@ -448,12 +455,14 @@ def _find_run_to_resume(
         read_seed(file)
         if out is not None and out.resolve() != file.resolve():
             raise UsageError(
-                "E613", "--out cannot be changed when a run continues", fix="copy its folder first"
+                codes.INVALID_OPTIONS,
+                "--out cannot be changed when a run continues",
+                fix="copy its folder first",
             )
         return file / SCENARIO_FILE, file, seed
     if out is None:
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             "--resume needs the folder of the run",
             fix="p2pftl run --resume RUN, or with a scenario --out RUN",
         )
@@ -472,7 +481,9 @@ def _print_policy_files(scenario: Scenario) -> None:
 def _set_twins_per_actor(scenario: Scenario, workers: int, twins_per_actor: str | None) -> Scenario:
     if twins_per_actor is not None:
         raise UsageError(
-            "E613", "--workers and --twins-per-actor are both given", fix="keep one of them"
+            codes.INVALID_OPTIONS,
+            "--workers and --twins-per-actor are both given",
+            fix="keep one of them",
         )
     twins = len(scenario.topology.build(scenario.seed).names)
     return replace(scenario, twins_per_actor=-(-twins // workers))

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.registry import find_policy
@@ -55,7 +56,10 @@ def predict(
     trained, masks = load_model(model, trust), out.with_name(f"{out.stem}-masks")
     if taken := [path for path in (out, masks) if path.exists() and not force]:
         raise UsageError(
-            "E601", "exists", where=str(taken[0]), fix="choose another --out, or --force"
+            codes.OUTPUT_EXISTS,
+            "exists",
+            where=str(taken[0]),
+            fix="choose another --out, or --force",
         )
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
@@ -104,12 +108,14 @@ def export(
 ) -> int:
     """Export models to files that answer the same without p2pftl, or curves to a tracker."""
     if uri and to is not TrackerName.mlflow:
-        raise UsageError("E613", "--uri is for MLflow only", fix="give --to mlflow, or no --uri")
+        raise UsageError(
+            codes.INVALID_OPTIONS, "--uri is for MLflow only", fix="give --to mlflow, or no --uri"
+        )
     if to is None:
         _export_models(run, format or ExportFormat.torch, twin, best, out, trust)
     elif format or twin or best or out:
         problem = "--to exports curves; --format, --twin, --best and --out are for models"
-        raise UsageError("E613", problem, fix="export them with a command each")
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="export them with a command each")
     else:
         from p2pftl.trackers.export import export_run
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import MISSING, fields, replace
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.compare.run_matrix import MAX_NAME_LENGTH, Bound, Variant
 from p2pftl.errors import UsageError
 from p2pftl.learning.batching import samples_seen
@@ -123,7 +124,7 @@ def _is_local(scenario: Scenario) -> bool:
 
 def _make_name_error(name: str, requirement: str) -> UsageError:
     return UsageError(
-        "E617",
+        codes.UNFAIR_BOUND,
         f"with --bounds, the variant {name} must be one {requirement}",
         fix="give the variant another name",
     )

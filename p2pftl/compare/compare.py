@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.attacks.interfaces import list_liars
 from p2pftl.compare.analysis import table
@@ -333,7 +334,9 @@ class _Comparison:
         """
         if self.failed and not self.interrupted:
             cell, reason = next(iter(self.failed.items()))
-            raise UsageError("E618", f"all runs failed; {cell}: {reason}", where=str(self.out))
+            raise UsageError(
+                codes.ALL_RUNS_FAILED, f"all runs failed; {cell}: {reason}", where=str(self.out)
+            )
         print("interrupted before any run finished; run the same command again to continue")
         return self.interrupts.exit_code
 
@@ -355,7 +358,9 @@ def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSe
         UsageError: E613 if both are given, a name is unknown or no twin is left
     """
     if options.twins is not None and options.excluded_twins is not None:
-        raise UsageError("E613", "--twins and --except are both given", fix="keep one of them")
+        raise UsageError(
+            codes.INVALID_OPTIONS, "--twins and --except are both given", fix="keep one of them"
+        )
     liars = sorted(list_liars(attack for row in rows for attack in row.scenario.attacks))
     if options.twins is not None:
         option, text = "--twins", options.twins
@@ -376,8 +381,10 @@ def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSe
     if set(names) >= set(known):
         if liars:
             problem = "no twin is left that is honest in all variants"
-            raise UsageError("E613", problem, fix="name those that count with --twins")
-        raise UsageError("E613", "--except leaves no twin", fix="name fewer twins")
+            raise UsageError(
+                codes.INVALID_OPTIONS, problem, fix="name those that count with --twins"
+            )
+        raise UsageError(codes.INVALID_OPTIONS, "--except leaves no twin", fix="name fewer twins")
     return TwinSelection(names, exclude=True, honest=bool(liars))
 
 
@@ -385,7 +392,9 @@ def _require_known_name(
     name: str, option: str, names: Sequence[str], kind: str = "variant"
 ) -> None:
     if name not in names:
-        raise UsageError("E613", f"{option} {name}: no such {kind}", fix=suggest_name(name, names))
+        raise UsageError(
+            codes.INVALID_OPTIONS, f"{option} {name}: no such {kind}", fix=suggest_name(name, names)
+        )
 
 
 def _choose_baseline(rows: Sequence[Variant], requested: str | None) -> str:
@@ -394,7 +403,7 @@ def _choose_baseline(rows: Sequence[Variant], requested: str | None) -> str:
         _require_known_name(requested, "--baseline", names)
     if len(rows) < 2:
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             "there is nothing to compare: the scenario has no variants",
             fix="add variants, or --bounds",
         )
@@ -448,7 +457,7 @@ def _write_result_files(
             write_atomically(out / name, text)
         except OSError as error:
             raise UsageError(
-                "E510",
+                codes.OUTPUT_NOT_WRITABLE,
                 f"cannot be written (errno {error.errno})",
                 where=str(out / name),
                 fix="free some space",
@@ -534,7 +543,7 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
         out.mkdir(parents=True, exist_ok=True)
         if not is_new and any(out.iterdir()) and not (out / COMPARISON_FILE).is_file():
             raise UsageError(
-                "E601",
+                codes.OUTPUT_EXISTS,
                 "the folder is not empty and holds no comparison",
                 where=where,
                 fix="choose another --out",
@@ -543,14 +552,14 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
         lock = os.open(out / COMPARISON_FILE, os.O_RDONLY)
     except FileExistsError as error:
         raise UsageError(
-            "E601",
+            codes.OUTPUT_EXISTS,
             "is a file; a comparison needs a folder",
             where=where,
             fix="choose another --out",
         ) from error
     except OSError as error:
         raise UsageError(
-            "E510",
+            codes.OUTPUT_NOT_WRITABLE,
             f"cannot be written (errno {error.errno})",
             where=where,
             fix="choose another --out",
@@ -560,7 +569,7 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
     except BlockingIOError as error:
         os.close(lock)
         raise UsageError(
-            "E616",
+            codes.COMPARISON_LOCKED,
             "another comparison, or one of its runs, uses this folder",
             where=where,
             fix="wait until it ends, or choose another --out",

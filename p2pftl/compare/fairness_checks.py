@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import astuple, dataclass, field, fields, replace
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.compare.run_matrix import Cell
 from p2pftl.data.cohort import Sample
 from p2pftl.errors import UsageError
@@ -187,7 +188,7 @@ def _check_bound(name: str, bound: FairnessConditions, method: FairnessCondition
     if any(getattr(bound, key) != getattr(method, key) for key in BOUND_CONDITIONS):
         text = "; ".join(describe_differences(bound, method))
         raise UsageError(
-            "E617",
+            codes.UNFAIR_BOUND,
             f"{name} cannot be a bound: it {text}",
             fix="give the variant another name; --bounds then adds the bound",
         )

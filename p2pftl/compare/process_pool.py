@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import p2pftl
+from p2pftl import codes
 from p2pftl.compare.run_matrix import Cell
 from p2pftl.errors import UsageError
 from p2pftl.runner.signals import InterruptHandler
@@ -133,7 +134,7 @@ class RunProcessPool:
                 )
         except OSError as error:
             raise UsageError(
-                "E610",
+                codes.PROCESS_DIED,
                 f"the process of a run did not start (errno {error.errno})",
                 where=str(cell.folder),
                 fix="lower --jobs",

@@ -15,6 +15,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any, Literal
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError, ScenarioError, UsageError, suggest_name
 from p2pftl.policy_files import copy_policy_files
 from p2pftl.results import summary
@@ -141,7 +142,7 @@ class Cell:
             copy_policy_files(self.scenario.files, self.scenario_file.parent)
         except OSError as error:
             raise UsageError(
-                "E510",
+                codes.OUTPUT_NOT_WRITABLE,
                 f"cannot be written (errno {error.errno})",
                 where=str(self.folder),
                 fix="choose another --out",
@@ -187,7 +188,9 @@ def select_variants(variants: Sequence[Variant], names: str) -> list[Variant]:
     for name in chosen:
         if name not in by_name:
             raise UsageError(
-                "E613", f"--variants {name}: no such variant", fix=suggest_name(name, by_name)
+                codes.INVALID_OPTIONS,
+                f"--variants {name}: no such variant",
+                fix=suggest_name(name, by_name),
             )
     return [by_name[name] for name in chosen]
 
@@ -209,7 +212,7 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
     count = math.prod(map(len, parsed_axes))
     if count > MAX_VARIANTS:
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             f"the grid has {count:,} points; allowed: up to {MAX_VARIANTS}",
             where="--grid",
             fix="give fewer values",
@@ -231,7 +234,7 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
         variants.append(Variant(name, scenario, ", ".join(changes), grid_point=grid_point))
     if len({variant.name for variant in variants}) < len(variants):
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             "two points of the grid have the same name",
             where="--grid",
             fix="give every value once",
@@ -276,7 +279,7 @@ def choose_seeds(
         return _parse_seed_list(requested)
     if requested is not None and not (requested.isdecimal() and 1 <= int(requested) <= 1000):
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             f"--seeds {requested} is neither a number from 1 to 1000 nor a list of seeds",
             fix="for example --seeds 5, or --seeds 1,4,9",
         )
@@ -289,7 +292,7 @@ def _parse_seed_list(text: str) -> list[int]:
     parts = [part.strip() for part in text.split(",") if part.strip()]
     if not parts or not all(part.isdecimal() for part in parts) or len(set(parts)) < len(parts):
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             f"--seeds {text} is not a list of different seeds",
             fix="for example --seeds 1,2,3",
         )
@@ -395,7 +398,7 @@ def _parse_grid_axis(text: str) -> list[list[tuple[str, str]]]:
     ]
     if not all(keys) or any(len(step) != len(keys) for step in steps):
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             f"--grid {text}: {len(keys)} keys change together, so every value must be a list of"
             f" {len(keys)}",
             fix="for example --grid rounds,fit.epochs=[10,1],[5,2]",
@@ -409,7 +412,7 @@ def _split_grid_axis(text: str) -> tuple[str, list[str]]:
     values = _split_at_commas(rest)
     if not equals or not key.strip() or not all(values):
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             f"--grid {text} is not KEY=VALUE,VALUE",
             fix="for example --grid data.split.alpha=0.1,0.3,1",
         )
@@ -448,7 +451,7 @@ def _format_folder_part(text: str) -> str:
 def _check_variant_name(name: str) -> str:
     if not NAME_PATTERN.fullmatch(name):
         raise ScenarioError(
-            "E125",
+            codes.INVALID_NAME,
             f"the variant name {name} cannot be used as a folder name",
             fix="use letters, digits, '.', '_' and '-', up to 64",
         )

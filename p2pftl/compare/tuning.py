@@ -12,6 +12,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.compare.run_matrix import Cell, Variant
 from p2pftl.errors import ScenarioError
 from p2pftl.metrics import Metric
@@ -138,7 +139,7 @@ def _choose_points(variant: str, tuning: TuningSection) -> list[Point]:
     points = [dict(zip(values, point, strict=True)) for point in product(*values.values())]
     if len(points) < tuning.trials:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"{variant} has {len(points)} combinations of values for {tuning.trials} trials",
             where="tune",
             fix="every variant needs as many trials: give more values, or lower tune.trials",

@@ -15,6 +15,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from p2pftl import codes
 from p2pftl.data.files import (
     HIDDEN_PREFIXES,
     check_regular_file,
@@ -30,7 +31,9 @@ _FIX = "unpack it, or copy it again"
 _ENCRYPTED = 0x1  # general purpose flag, APPNOTE 4.4.4
 
 _OTHER_ARCHIVE = re.compile(r"(?i).*(?<!\.nii)\.(zip|tar|t?gz|bz2|xz|7z|rar|iso)")
-_PACKED = Reason("E330", "left out: archives that are no zip files, or lie in one; unpack them")
+_PACKED = Reason(
+    codes.UNREADABLE_IMAGE, "left out: archives that are no zip files, or lie in one; unpack them"
+)
 
 
 class _Directory(NamedTuple):
@@ -110,11 +113,13 @@ def open_file(path: Path, where: str, cap: int) -> BinaryIO:
     Raises:
         DataError: E301, E307, E308; E315 if it is too large; E330 for a bad zip file
     """
-    too_large = DataError("E315", f"is larger than {cap >> 20} MB", where=where)
+    too_large = DataError(codes.INVALID_IMAGE_SIZE, f"is larger than {cap >> 20} MB", where=where)
     if archive := find_archive(path):
         zipped, members, _ = _open_archive(archive, where)
         if path not in members:
-            raise DataError("E301", "no such file in the zip file", where=where, fix=_FIX)
+            raise DataError(
+                codes.DATA_NOT_FOUND, "no such file in the zip file", where=where, fix=_FIX
+            )
         if members[path].file_size > cap:
             raise too_large
         return io.BytesIO(_read_member(zipped, members[path], where))
@@ -137,17 +142,21 @@ def stamp_file(path: Path) -> tuple[int, ...]:
 
 def _read_member(zipped: zipfile.ZipFile, member: zipfile.ZipInfo, where: str) -> bytes:
     if member.flag_bits & _ENCRYPTED:
-        raise DataError("E330", "the zip file has a password", where=where, fix="unpack it")
+        raise DataError(
+            codes.UNREADABLE_IMAGE, "the zip file has a password", where=where, fix="unpack it"
+        )
     with suppress(Exception), zipped.open(member) as file:  # each method has errors of its own
         return file.read(member.file_size)
     problem = "the zip file is damaged, or packed in an unknown way"
-    raise DataError("E330", problem, where=where, fix=_FIX)
+    raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_FIX)
 
 
 def _open_archive(archive: Path, where: str) -> _Directory:
     with suppress(Exception):
         return _read_directory(archive, stamp_file(archive), os.getpid())
-    raise DataError("E330", "the zip file is damaged or cannot be read", where=where, fix=_FIX)
+    raise DataError(
+        codes.UNREADABLE_IMAGE, "the zip file is damaged or cannot be read", where=where, fix=_FIX
+    )
 
 
 @lru_cache(maxsize=4)

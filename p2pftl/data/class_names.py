@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from difflib import SequenceMatcher
 from itertools import combinations
 
+from p2pftl import codes
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import Finding, Reason, count_reasons
 from p2pftl.errors import DataError, suggest_name
@@ -40,7 +41,7 @@ def unify_spellings(
         preferred.setdefault(simplify_spelling(name), name)
     unified = [n if n in (order or ()) else preferred[simplify_spelling(n)] for n in names]
     reasons = [
-        Reason("E333", f"relabelled: {old} is taken for another spelling of {new}")
+        Reason(codes.INVALID_LABEL, f"relabelled: {old} is taken for another spelling of {new}")
         for old, new in zip(names, unified, strict=True)
         if old != new
     ]
@@ -69,7 +70,7 @@ def number_classes(
     classes = tuple(order) if order else tuple(sorted(set(names), key=natural_sort_key))
     if len(classes) < 2 or len(set(names)) < 2:
         raise DataError(
-            "E302",
+            codes.TOO_FEW_CLASSES,
             f"{len(set(names))} class(es) with images; at least 2 are needed",
             where=root,
             fix="add a class",
@@ -78,7 +79,7 @@ def number_classes(
     for name, where in zip(names, places, strict=True):
         if name not in number:
             raise DataError(
-                "E333",
+                codes.INVALID_LABEL,
                 "label is not one of the named classes",
                 where=where,
                 fix=suggest_name(name, classes),
@@ -96,7 +97,9 @@ def _find_near_names(names: Sequence[str], sites: Sequence[str]) -> list[Finding
     for name, site in zip(names, sites, strict=True):
         sites_of[name] |= {site} - {""}
     return [
-        Finding("E333", f"{a} and {b} are two classes; if they are one, spell them alike")
+        Finding(
+            codes.INVALID_LABEL, f"{a} and {b} are two classes; if they are one, spell them alike"
+        )
         for a, b in combinations(sorted(sites_of)[:MAX_COMPARED_CLASSES], 2)
         if not sites_of[a] & sites_of[b] and _differ_by_a_slip(a, b)
     ]

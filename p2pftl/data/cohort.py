@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt
 
+from p2pftl import codes
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
@@ -89,7 +90,7 @@ class Catalogue:
         for name in {*self.classes, *(sample.scanner for sample in self.samples)}:
             if CONTROL_CHARACTERS.search(name):  # a name that is not UTF-8 has some, too
                 raise DataError(
-                    "E333",
+                    codes.INVALID_LABEL,
                     f"{name}: the name of a class or scanner holds control characters",
                     where="data",
                     fix="rename its folder",

@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
+from p2pftl import codes
 from p2pftl.errors import DataError
 
 HIDDEN_PREFIXES = (".", "__MACOSX")
@@ -56,7 +57,7 @@ def list_files(root: str | Path, where: str = "") -> list[Path]:
     try:
         if not stat.S_ISDIR(folder.stat().st_mode):
             raise DataError(
-                "E301",
+                codes.DATA_NOT_FOUND,
                 "is not a folder",
                 where=where,
                 fix="give the folder that holds the files",
@@ -84,7 +85,10 @@ def _walk_folder(folder: Path, root: str, seen: set[tuple[int, int]]) -> Iterato
         raise problem
     if (status.st_dev, status.st_ino) in seen:
         raise DataError(
-            "E308", "one folder is reached twice, through a link", where=root, fix="remove the link"
+            codes.NOT_A_REGULAR_FILE,
+            "one folder is reached twice, through a link",
+            where=root,
+            fix="remove the link",
         )
     seen.add((status.st_dev, status.st_ino))
     for entry in entries:
@@ -111,15 +115,18 @@ def check_regular_file(path: Path, where: str) -> int:
         status = path.stat()
     except OSError as failure:
         problem = translate_os_error(failure, where)
-        if problem.code == "E301" and path.is_symlink():
+        if problem.code == codes.DATA_NOT_FOUND and path.is_symlink():
             problem = DataError(
-                "E301", "is a link to a file that is not there", where=where, fix="remove the link"
+                codes.DATA_NOT_FOUND,
+                "is a link to a file that is not there",
+                where=where,
+                fix="remove the link",
             )
     else:
         if stat.S_ISREG(status.st_mode):
             return status.st_size
         problem = DataError(
-            "E308",
+            codes.NOT_A_REGULAR_FILE,
             "is a folder, pipe, socket or device; only files are read",
             where=where,
             fix="remove it, or give a file",
@@ -132,19 +139,24 @@ def translate_os_error(failure: OSError, where: str) -> DataError:
     too_long = failure.errno == errno.ENAMETOOLONG
     if too_long or isinstance(failure, FileNotFoundError | NotADirectoryError):
         return DataError(
-            "E301",
+            codes.DATA_NOT_FOUND,
             "no such file or folder",
             where=where,
             fix="paths are relative to the scenario file",
         )
     if isinstance(failure, PermissionError):
         return DataError(
-            "E307", "permission denied", where=where, fix="give this user read permission"
+            codes.PERMISSION_DENIED,
+            "permission denied",
+            where=where,
+            fix="give this user read permission",
         )
     if failure.errno == errno.ELOOP:
-        return DataError("E308", "a link leads to itself", where=where, fix="remove the link")
+        return DataError(
+            codes.NOT_A_REGULAR_FILE, "a link leads to itself", where=where, fix="remove the link"
+        )
     name = errno.errorcode.get(failure.errno or 0, "unknown reason")
-    return DataError("E307", f"cannot be read ({name})", where=where)
+    return DataError(codes.PERMISSION_DENIED, f"cannot be read ({name})", where=where)
 
 
 def resize_to_square(image: npt.NDArray[np.float32], size: int) -> npt.NDArray[np.float32]:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from p2pftl import codes
 from p2pftl.data.cohort import Catalogue
 from p2pftl.errors import DataError
 
@@ -67,7 +68,9 @@ class NotASliceError(DataError):
 
 def make_not_a_slice_error(kind: str, where: str) -> NotASliceError:
     """Return the error for a file of another `kind`, in the plural, such as "scouts"."""
-    return NotASliceError("E319", _SET_ASIDE + kind, where=where, fix="give a CT slice")
+    return NotASliceError(
+        codes.NOT_A_CT_SLICE, _SET_ASIDE + kind, where=where, fix="give a CT slice"
+    )
 
 
 def explain_omission(error: DataError, broken: str = "skip") -> Reason:
@@ -89,7 +92,7 @@ def explain_omission(error: DataError, broken: str = "skip") -> Reason:
 def make_empty_error(thing: str, omissions: Iterable[Reason], where: str) -> DataError:
     """Return the error for data of which every `thing` was left out, with the main reasons."""
     reasons = "; ".join(f"{n} {text}" for (_, text), n in Counter(omissions).most_common(8))
-    return DataError("E301", f"no usable {thing}: {reasons}", where=where)
+    return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {reasons}", where=where)
 
 
 def count_reasons(reasons: Iterable[Reason], total: int, unit: str) -> tuple[Finding, ...]:

@@ -9,6 +9,7 @@ from typing import Annotated, Literal, get_args
 
 from annotated_types import Gt, Interval, Len
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 
 BuiltInKernel = Literal["soft", "standard", "lung", "bone"]
@@ -52,7 +53,7 @@ class Kernel:
             problem, fix = f"mtf ends above {MAX_LAST_MTF}", "add the frequency at which it is 0.1"
         else:
             return
-        raise ScenarioError("E118", problem, fix=fix)
+        raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
 
 
 def find_kernel(name: str, kernels: Mapping[str, Kernel]) -> Kernel:
@@ -64,5 +65,5 @@ def find_kernel(name: str, kernels: Mapping[str, Kernel]) -> Kernel:
     table = {group: Kernel(group) for group in BUILT_IN_KERNELS} | dict(kernels)
     if name not in table:
         fix = f"allowed: {', '.join(table)}, or one that you add under `kernels`"
-        raise ScenarioError("E118", f"kernel = {name[:32]}", fix=fix)
+        raise ScenarioError(codes.OUT_OF_RANGE, f"kernel = {name[:32]}", fix=fix)
     return table[name]

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.data.findings import Finding
 from p2pftl.data.tables import Table, read_table
 from p2pftl.errors import DataError
@@ -101,7 +102,9 @@ def read_manifest(
         row = _parse_manifest_row(cells, f"{manifest}:{number}", folder, columns, key)
         if (line := first.setdefault((row.file, row.id), number)) != number:
             problem = f"this {'id' if row.id else 'file'} is already in line {line}"
-            raise DataError("E334", problem, where=row.where, fix="keep one of the lines")
+            raise DataError(
+                codes.INVALID_MANIFEST, problem, where=row.where, fix="keep one of the lines"
+            )
         rows.append(row)
     _check_rows(rows, targets, manifest, header)
     doubts = () if allow_ids else table.check_patient_column()  # DICOM slices name their patients
@@ -119,11 +122,13 @@ def _check_rows(
     rows: Sequence[ManifestRow], targets: Sequence[str], manifest: str, header: str
 ) -> None:
     if not rows:
-        raise DataError("E334", "has no files", where=manifest, fix=f"add lines below {header}")
+        raise DataError(
+            codes.INVALID_MANIFEST, "has no files", where=manifest, fix=f"add lines below {header}"
+        )
     for place, name in enumerate(targets):
         if all(row.targets[place] is None for row in rows):
             raise DataError(
-                "E333",
+                codes.INVALID_LABEL,
                 f"column {name} has no value",
                 where=manifest,
                 fix="fill it, or leave it out",
@@ -132,7 +137,7 @@ def _check_rows(
         empty = [row.where for row in rows if not getattr(row, column)]
         if empty and len(empty) < len(rows):
             raise DataError(
-                "E334",
+                codes.INVALID_MANIFEST,
                 f"{column} is empty here but not elsewhere",
                 where=empty[0],
                 fix=f"fill {column} in every line or in none",
@@ -147,7 +152,7 @@ def check_has_table(targets: Sequence[str], manifest: str | None) -> None:
     """
     if targets and not manifest:
         raise DataError(
-            "E333",
+            codes.INVALID_LABEL,
             "targets are columns of a table, and there is none",
             where="data.targets",
             fix=f"add `manifest`, a CSV table with the columns file,{','.join(targets)}",
@@ -172,7 +177,7 @@ def parse_split(cell: str, where: str) -> str:
     split = _SPLITS.get(cell.lower())
     if split is None:
         raise DataError(
-            "E334",
+            codes.INVALID_MANIFEST,
             "split is not train, val or test",
             where=where,
             fix="write train, val, test or nothing",
@@ -189,7 +194,7 @@ def resolve_cell_path(cell: str, folder: Path, where: str) -> Path:
     path = Path(os.path.normpath(folder / cell.replace("\\", "/")))
     if not cell or not path.is_relative_to(os.path.normpath(folder)):
         raise DataError(
-            "E334",
+            codes.INVALID_MANIFEST,
             "a path is empty, or outside the data folder",
             where=where,
             fix="paths are relative to data.path, or to the folder of the table",
@@ -201,16 +206,21 @@ def _parse_manifest_row(
     cells: dict[str, str], where: str, folder: Path, targets: Sequence[str], key: str
 ) -> ManifestRow:
     if not cells[key]:
-        raise DataError("E334", f"{key} is empty", where=where, fix="name an image")
+        raise DataError(codes.INVALID_MANIFEST, f"{key} is empty", where=where, fix="name an image")
     label = "" if targets else cells["label"]
     if not (label or targets):
         raise DataError(
-            "E333", "label is empty", where=where, fix="name a class or delete the line"
+            codes.INVALID_LABEL,
+            "label is empty",
+            where=where,
+            fix="name a class or delete the line",
         )
     split = parse_split(cells.get("split", ""), where)
     if any(len(cells.get(column, "")) > TEXT_CAP for column in ("label", "patient", "scanner")):
         raise DataError(
-            "E334", f"label, patient or scanner has more than {TEXT_CAP} characters", where=where
+            codes.INVALID_MANIFEST,
+            f"label, patient or scanner has more than {TEXT_CAP} characters",
+            where=where,
         )
     return ManifestRow(
         where,
@@ -236,7 +246,7 @@ def _parse_number(cell: str, where: str) -> float | None:
         if math.isfinite(value := float(cell)):
             return value
     raise DataError(
-        "E333",
+        codes.INVALID_LABEL,
         "is not a number",
         where=where,
         fix="write numbers without a sign for thousands, and nothing where the value is unknown",

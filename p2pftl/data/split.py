@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Interval, Le
 
+from p2pftl import codes
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
 from p2pftl.errors import DataError, suggest_name
 from p2pftl.rng import make_generator
@@ -85,7 +86,7 @@ class Dirichlet(PatientSplit):
             if len(fitting):
                 return self._assign_counts(by_class, counts[fitting[0]], names, seed)
         raise DataError(
-            "E304",
+            codes.TOO_FEW_PATIENTS,
             f"no Dirichlet({self.alpha:g}) draw of 20,000 gives {len(names)} twins"
             f" {self.min_patients} patients each of {len(patients)}",
             where="data.split",
@@ -162,7 +163,12 @@ class OneClass(PatientSplit):
             problem = (
                 f"one_class needs a twin per class: {len(by_class)} classes, {len(names)} twins"
             )
-            raise DataError("E304", problem, where="data.split", fix="use dirichlet, or more twins")
+            raise DataError(
+                codes.TOO_FEW_PATIENTS,
+                problem,
+                where="data.split",
+                fix="use dirichlet, or more twins",
+            )
         assigned: dict[str, list[str]] = {}
         for i, (label, keys) in enumerate(by_class.items()):
             class_twins = names[i :: len(by_class)]
@@ -242,7 +248,7 @@ class ByScanner(PatientSplit):
     def _scanner_group(self, scanner: str, scanners: Sequence[str]) -> str:
         if not scanner:
             raise DataError(
-                "E303",
+                codes.SCANNER_MISMATCH,
                 "some images have no scanner name",
                 where="data.split",
                 fix="add a column scanner (for volumes with masks: site), or use another split",
@@ -253,7 +259,7 @@ class ByScanner(PatientSplit):
         if len(texts) != 1:
             matches = f"several texts: {', '.join(texts)}" if texts else "no twin"
             raise DataError(
-                "E303",
+                codes.SCANNER_MISMATCH,
                 f"scanner {scanner} belongs to {matches}",
                 where="data.split.twins",
                 fix="scanners: " + ", ".join(scanners),
@@ -272,7 +278,7 @@ class ByScanner(PatientSplit):
                 scanners = format_count(len(groups), "scanner")
                 problem = f"{scanners} ({', '.join(groups)}) for {format_count(len(names), 'twin')}"
                 raise DataError(
-                    "E303",
+                    codes.SCANNER_MISMATCH,
                     problem,
                     where="data.split",
                     fix=f"use {format_count(len(groups), 'twin')}, or name the scanner of each in"
@@ -284,12 +290,15 @@ class ByScanner(PatientSplit):
                 problem, fix = f"twin {name} has no scanner", suggest_name(name, groups)
             else:
                 problem, fix = f"{name} is not a twin", suggest_name(name, names)
-            raise DataError("E303", problem, where="data.split.twins", fix=fix)
+            raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split.twins", fix=fix)
         for name, text in sorted(self.twins.items()):
             if text not in groups:
                 problem = f"no patient belongs to scanner {text} of twin {name}"
                 raise DataError(
-                    "E303", problem, where="data.split.twins", fix=suggest_name(text, groups)
+                    codes.SCANNER_MISMATCH,
+                    problem,
+                    where="data.split.twins",
+                    fix=suggest_name(text, groups),
                 )
         return {group: [name for name in names if self.twins[name] == group] for group in groups}
 
@@ -444,7 +453,7 @@ def _draw_test_patients(
     for name, group in sorted(groups.items()):
         if require_all_strata and len(group) < 2:
             raise DataError(
-                "E304",
+                codes.TOO_FEW_PATIENTS,
                 f"{name} has {len(group)} patient, who cannot be both trained on and tested on",
                 where="data.split",
                 fix="add patients, or set data.block: slice blocks as patients (optimistic scores)",
@@ -499,7 +508,7 @@ def _check_shards(
                 f" {format_count(patients[twin], 'patient')}; at least {MIN_TRAINING_IMAGES} are"
                 " needed"
             )
-            raise DataError("E304", problem, where="data.split", fix=fix)
+            raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
     present = {sample.label for sample in catalogue.samples}
     test = next(iter(shards.values())).test if shards else ()
     train = [sample for shard in shards.values() for sample in shard.train]
@@ -510,7 +519,7 @@ def _check_shards(
         if missing:
             problem = f"the {part} images lack class {', '.join(missing)}: too few patients have it"
             raise DataError(
-                "E304",
+                codes.TOO_FEW_PATIENTS,
                 problem,
                 where="data.split",
                 fix="add patients of that class, or change test",
@@ -523,7 +532,7 @@ def _check_one_part_each(patients: Patients) -> None:
         if len(parts) > 1:
             names = " and ".join(part or "(none)" for part in parts)
             raise DataError(
-                "E306",
+                codes.PATIENT_IDENTITY,
                 f"one patient has images in {names}",
                 where="data",
                 fix="give all images of a patient the same split",
@@ -537,15 +546,15 @@ def _check_assignment(
     mismatched = sorted(set(assigned) ^ set(twins))
     if mismatched:
         problem = f"the split returned other twins than it was given: {', '.join(mismatched)}"
-        raise DataError("E304", problem, where="data.split")
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split")
     counts = Counter(key for keys in assigned.values() for key in keys)
     repeated = sum(n > 1 for n in counts.values())
     if repeated:
         problem = f"the split assigned {repeated} patients more than once"
-        raise DataError("E306", problem, where="data.split")
+        raise DataError(codes.PATIENT_IDENTITY, problem, where="data.split")
     if set(counts) != set(patients):
         problem = f"the split assigned {len(counts)} patients, but was given {len(patients)}"
-        raise DataError("E304", problem, where="data.split")
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split")
 
 
 def _check_patient_count(
@@ -557,7 +566,7 @@ def _check_patient_count(
             f" {format_count(len(names), 'twin')} with at least {min_patients} each"
         )
         raise DataError(
-            "E304",
+            codes.TOO_FEW_PATIENTS,
             problem,
             where="data.split",
             fix="use more data or fewer twins, or lower split.min_patients or test",

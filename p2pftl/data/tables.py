@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Finding
 from p2pftl.errors import DataError
@@ -53,13 +54,18 @@ class Table:
         for column in required:
             if column not in self.columns:
                 fix = f"first line: {first_line}"
-                raise DataError("E334", f"has no column {column}", where=f"{self.name}:1", fix=fix)
+                raise DataError(
+                    codes.INVALID_MANIFEST,
+                    f"has no column {column}",
+                    where=f"{self.name}:1",
+                    fix=fix,
+                )
 
     def check_patient_column(self) -> tuple[Finding, ...]:
         """Return a note for each column that seems to name the patients, and is not read."""
         fix = "if it names the patients, rename it to patient, so that nobody is divided"
         return tuple(
-            Finding("E306", f"the column {column} of the table is not read; {fix}")
+            Finding(codes.PATIENT_IDENTITY, f"the column {column} of the table is not read; {fix}")
             for column in self.columns
             if _PATIENT_COLUMN.fullmatch(column) and "patient" not in self.columns
         )
@@ -81,12 +87,15 @@ def read_table(name: str) -> Table:
     columns = tuple(cell.lower() for cell in lines[0][1]) if lines else ()
     if any(n > 1 and column for column, n in Counter(columns).items()):
         raise DataError(
-            "E334", "has two columns of the same name", where=f"{name}:1", fix="keep one"
+            codes.INVALID_MANIFEST,
+            "has two columns of the same name",
+            where=f"{name}:1",
+            fix="keep one",
         )
     for number, cells in lines[1:]:
         if len(cells) != len(columns):
             raise DataError(
-                "E334",
+                codes.INVALID_MANIFEST,
                 f"has {len(cells)} cells, the first line has {len(columns)}",
                 where=f"{name}:{number}",
                 fix="put cells with commas or semicolons in quotes",
@@ -98,7 +107,7 @@ def read_table(name: str) -> Table:
 def _read_bytes(name: str) -> bytes:
     path = Path(name).expanduser()
     if check_regular_file(path, name) > SIZE_CAP:
-        raise DataError("E334", f"is larger than {SIZE_CAP >> 20} MB", where=name)
+        raise DataError(codes.INVALID_MANIFEST, f"is larger than {SIZE_CAP >> 20} MB", where=name)
     try:
         return path.read_bytes()
     except OSError as failure:
@@ -108,23 +117,29 @@ def _read_bytes(name: str) -> bytes:
 
 def _decode_text(raw: bytes, name: str) -> tuple[str, tuple[Finding, ...]]:
     if raw.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
-        raise DataError("E334", "is a spreadsheet, not CSV", where=name, fix=_SAVE_AGAIN)
+        raise DataError(
+            codes.INVALID_MANIFEST, "is a spreadsheet, not CSV", where=name, fix=_SAVE_AGAIN
+        )
     has_mark = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     with suppress(UnicodeDecodeError):
         return raw.decode("utf-16" if has_mark else "utf-8-sig"), ()
     with suppress(UnicodeDecodeError):
         guess = f"the table is taken for Windows-1252; if names look wrong, {_SAVE_AGAIN}"
-        return raw.decode("cp1252"), (Finding("E334", guess),)
-    raise DataError("E334", "is text of an unknown encoding", where=name, fix=_SAVE_AGAIN)
+        return raw.decode("cp1252"), (Finding(codes.INVALID_MANIFEST, guess),)
+    raise DataError(
+        codes.INVALID_MANIFEST, "is text of an unknown encoding", where=name, fix=_SAVE_AGAIN
+    )
 
 
 def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[str]]]:
     """Return number and cells of every line that is not empty."""
     if "\0" in text:
-        raise DataError("E334", "contains NUL bytes", where=name, fix=_SAVE_AGAIN)
+        raise DataError(codes.INVALID_MANIFEST, "contains NUL bytes", where=name, fix=_SAVE_AGAIN)
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
     with suppress(csv.Error):
         lines = ((reader.line_num, [cell.strip() for cell in cells]) for cells in reader)
         return [(number, cells) for number, cells in lines if any(cells)]
     where = f"{name}:{reader.line_num}"
-    raise DataError("E334", "is not well-formed CSV", where=where, fix="check the quotes")
+    raise DataError(
+        codes.INVALID_MANIFEST, "is not well-formed CSV", where=where, fix="check the quotes"
+    )

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.inference.trained_model import TrainedModel, make_write_error
@@ -43,7 +44,9 @@ def export_model(model: TrainedModel, format: str, folder: Path) -> tuple[Path, 
             the file cannot be written
     """
     if format == "onnx" and not all(map(find_spec, ("onnxscript", "onnxruntime"))):
-        raise UsageError("E620", "ONNX needs more packages", fix='pip install "p2pftl[onnx]"')
+        raise UsageError(
+            codes.CANNOT_USE_MODEL, "ONNX needs more packages", fix='pip install "p2pftl[onnx]"'
+        )
     file = folder / f"{model.path.stem}{FORMATS[format][0]}"
     try:
         make_private_folder(folder)
@@ -71,10 +74,10 @@ def _convert_model(model: TrainedModel, format: str) -> tuple[bytes, float]:
             )
     except Exception as error:  # the converters raise many kinds
         problem = f"its network cannot be converted to {format} ({type(error).__name__})"
-        raise UsageError("E620", problem, where=where, fix=fix) from error
+        raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix) from error
     if not difference <= TOLERANCE:
         problem = f"as {format} it would answer otherwise: by {difference:.2g}, allowed {TOLERANCE}"
-        raise UsageError("E620", problem, where=where, fix=fix)
+        raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
     return content, difference
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files, stamp_file
 from p2pftl.data.boxes import Boxes
 from p2pftl.data.cohort import Cohort, Sample
@@ -36,7 +37,10 @@ from p2pftl.inference.trained_model import TrainedModel
 BATCH = 256  # images in memory at once
 
 _NO_SEG = "no DICOM SEG, only NIfTI: the series lacks UIDs or other elements to refer to"
-_FAINT = Reason("E330", "have 16 bits and hardly any contrast in the range of the training images")
+_FAINT = Reason(
+    codes.UNREADABLE_IMAGE,
+    "have 16 bits and hardly any contrast in the range of the training images",
+)
 
 BOX_COLUMNS = ("class", "score", "left", "top", "right", "bottom")
 
@@ -105,7 +109,7 @@ def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Pr
                     stem = masks / f"{len(result.rows) + 1:04d}"
                     result.rows.append(_segment_volume(model, volume, stem))
                     if volume.slices and "dicom_seg" not in result.rows[-1]:
-                        result.notes.append(f"E343 {stem.name}: {_NO_SEG}")
+                        result.notes.append(f"{codes.MISSING_MASK} {stem.name}: {_NO_SEG}")
                 continue
             read = _read_slices if images["unit"] == "HU" else _read_pictures
             read = _read_volumes if images["slices"] else read
@@ -221,7 +225,9 @@ def _find_volumes(path: Path, notes: list[str]) -> list[VolumeFiles]:
     if not found:  # nothing is called like a volume that lies beside its masks
         found = [VolumeFiles(str(path), file) for file in niftis]
     elif others := len(niftis) - sum(volume.nifti is not None for volume in found):
-        finder.file_omissions += [Reason("E319", "left out: NIfTI files taken for masks")] * others
+        finder.file_omissions += [
+            Reason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
+        ] * others
     volumes = [volume for volume in found if finder.fingerprint_volume(volume)]
     if not volumes:
         raise make_empty_error("CT volume", finder.omissions, str(path))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError, safe_open
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError, suggest_name
 from p2pftl.learning.config import CustomModelSpec
 from p2pftl.params import Vector
@@ -109,7 +110,7 @@ class TrainedModel:
         if network is None:
             problem = f"a model of task {self.card['task']['use']} cannot be used outside a run"
             fix = "give the task a method build_saved_network, or read the file with safetensors"
-            raise UsageError("E620", problem, where=str(self.path), fix=fix)
+            raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(self.path), fix=fix)
         layout, state = network.layout, network.module.state_dict()
         constants = (self.tensors.keys() & state.keys()) - set(layout.names)
         shapes = dict(zip(layout.names, layout.shapes, strict=True))
@@ -122,7 +123,7 @@ class TrainedModel:
     def _check_shapes(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         if shapes != {name: self.tensors[name].shape for name in shapes if name in self.tensors}:
             problem, fix = "does not hold all parameters of its network", "run with models: all"
-            raise CheckpointError("E502", problem, where=str(self.path), fix=fix)
+            raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(self.path), fix=fix)
 
 
 def load_model(path: Path, trust: bool = False) -> TrainedModel:
@@ -151,7 +152,7 @@ def load_model(path: Path, trust: bool = False) -> TrainedModel:
     if is_installed and not trust and model.backbone.partition(":")[0] not in NETWORK_PACKAGES:
         problem = f"it would call {model.backbone} with arguments of its choice"
         fix = "if you trust who made it, add --trust (in Python: trust=True)"
-        raise UsageError("E139", problem, where=str(path), fix=fix)
+        raise UsageError(codes.USER_CODE_NOT_LOADED, problem, where=str(path), fix=fix)
     check_card_for_task(card, task, str(path))
     loaded = TrainedModel(path, card, task, DataShape(tuple(card["classes"]), size, model), tensors)
     _check_answers(loaded)
@@ -168,7 +169,7 @@ def _check_answers(model: TrainedModel) -> None:
     except (RuntimeError, ValueError) as error:
         problem = f"it fails on the probe images of its run ({type(error).__name__})"
     fix = "copy it again; or install the versions that summary.json of its run names"
-    raise CheckpointError("E502", problem, where=str(model.path), fix=fix)
+    raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(model.path), fix=fix)
 
 
 def _find_code_folder(path: Path) -> Path:
@@ -200,7 +201,9 @@ def list_model_files(run: Path, best: bool = False) -> dict[str, Path]:
     if not files:
         is_run = (run / SUMMARY_FILE).exists()
         fix = "run with models: all" if is_run else "give the folder of a run, or a model file"
-        raise CheckpointError("E501", f"no {'best ' * best}models here", where=str(run), fix=fix)
+        raise CheckpointError(
+            codes.RUN_NOT_FOUND, f"no {'best ' * best}models here", where=str(run), fix=fix
+        )
     return files
 
 
@@ -213,14 +216,18 @@ def find_model_file(run: Path, twin: str, best: bool = False) -> Path:
     files = list_model_files(run, best)
     if twin not in files:
         fix = suggest_name(twin, files)
-        raise CheckpointError("E501", f"no model of a twin {twin}", where=str(run), fix=fix)
+        raise CheckpointError(
+            codes.RUN_NOT_FOUND, f"no model of a twin {twin}", where=str(run), fix=fix
+        )
     return files[twin]
 
 
 def make_write_error(path: Path, error: OSError) -> CheckpointError:
     """Return the error for a table, mask or exported model that cannot be written."""
     problem = f"cannot be written (errno {error.errno})"
-    return CheckpointError("E510", problem, where=str(path), fix="choose another place for it")
+    return CheckpointError(
+        codes.OUTPUT_NOT_WRITABLE, problem, where=str(path), fix="choose another place for it"
+    )
 
 
 def _read_model_file(path: Path) -> tuple[dict[str, Any], dict[str, Vector]]:
@@ -234,12 +241,16 @@ def _read_model_file(path: Path) -> tuple[dict[str, Any], dict[str, Vector]]:
             card = json.loads((f.metadata() or {}).get(CARD_KEY, "null"))
     if not isinstance(card, dict):
         fix = "give a file such as RUN/models/ct-01.safetensors"
-        raise CheckpointError("E501", "is no model file of p2pftl", where=str(path), fix=fix)
+        raise CheckpointError(
+            codes.RUN_NOT_FOUND, "is no model file of p2pftl", where=str(path), fix=fix
+        )
     if card.get("format") != CARD_FORMAT:
         fix = f"read it with p2pftl {card.get('version')}"
-        raise CheckpointError("E505", "is of another version", where=str(path), fix=fix)
+        raise CheckpointError(
+            codes.INCOMPATIBLE_VERSION, "is of another version", where=str(path), fix=fix
+        )
     if card.get("digest") != hash_tensors(tensors):
         problem = "its parameters do not have the digest that it names"
-        raise CheckpointError("E502", problem, where=str(path), fix="copy it again")
+        raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix="copy it again")
     check_card(card, str(path))
     return card, tensors

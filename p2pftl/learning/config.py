@@ -8,6 +8,7 @@ from typing import Annotated, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Interval, Le, Lt
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.policy_files import NetworkFile, OwnFunction
@@ -115,7 +116,7 @@ class CustomModelSpec(ModelSpec):
         lengths = {len(values) for values in (self.mean, self.std) if values is not None}
         if 0 in lengths or len(lengths - {1}) > 1:
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 "mean and std must have one number for each channel, or one for all",
                 fix="for example mean: [0.5], std: [0.25]",
             )

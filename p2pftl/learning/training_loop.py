@@ -18,6 +18,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from p2pftl import codes
 from p2pftl.errors import DataError
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import Recipe
@@ -154,7 +155,9 @@ def fit_network(
     seed, twin, round = key
     if not len(objective):
         raise DataError(
-            "E304", f"{twin}: nothing to train on", fix="give every twin at least one patient"
+            codes.TOO_FEW_PATIENTS,
+            f"{twin}: nothing to train on",
+            fix="give every twin at least one patient",
         )
     network.load(start)
     trained = frozenset(name for phase in plan.phases for name in phase.trained)
@@ -343,7 +346,9 @@ class _Fit:
                 f"{twin}, round {round}: the fit diverged (loss or weights are not finite) at"
                 f" learning rate {rate:g}"
             )
-            raise FitDiverged("E340", problem, fix=f"lower it, for example to {rate / 10:g}")
+            raise FitDiverged(
+                codes.TRAINING_DIVERGED, problem, fix=f"lower it, for example to {rate / 10:g}"
+            )
 
 
 def clip_gradient(gradient: Tensor, max_norm: float) -> None:

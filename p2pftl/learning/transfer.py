@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol
 
 from annotated_types import Ge, Interval, Le
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.params import ParameterLayout
 
@@ -128,7 +129,7 @@ class Adapters(Transfer):
         adapters = find_adapters(layout)
         if not adapters:
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 "transfer: adapters: the model has no adapters",
                 fix="add them, for example model: {adapters: 8}",
             )
@@ -175,7 +176,7 @@ class FedPer(Transfer):
                 f"transfer.layers = {self.layers}: the model has only {layout.depth} layer groups,"
                 " so nothing would be shared"
             )
-            raise ScenarioError("E118", problem, fix=f"use at most {layout.depth - 1}")
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=f"use at most {layout.depth - 1}")
         return TrainingPlan(
             (Phase(layout.names),), layout.names_in_groups(0, layout.depth - 1 - self.layers)
         )
@@ -296,7 +297,7 @@ def _check_has_body(layout: ParameterLayout) -> None:
     """
     if layout.depth == 1:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             "transfer: the head stays private, and the model has nothing else",
             fix="use transfer: full, or a model with more layers",
         )

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError
 from p2pftl.learning.interfaces import CurrentData, OptimizerState
 from p2pftl.params import (
@@ -163,7 +164,7 @@ class TwinState:
         """
         if not covers_vector(self.ranges, self.size):
             raise CheckpointError(
-                "E502",
+                codes.DAMAGED_STATE,
                 "this saved state contains only the parameters that differ from the initial model",
                 fix="run the scenario again",
             )

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError
 from p2pftl.events import (
     AdaptationRound,
@@ -286,7 +287,7 @@ class DeviceLink:
         had_started = saved_state["t"] > -math.inf
         if had_started and (head, arrived) != (saved_state["head"], saved_state["arrived"]):
             raise CheckpointError(
-                "E502",
+                codes.DAMAGED_STATE,
                 f"the simulated device of {self.name} does not match its saved state",
                 fix="run the scenario again",
             )

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.events import FrameHeard, FrameRefused, FrameSent
 from p2pftl.protocol.event_queue import CachedPayloadHash, Message
@@ -111,7 +112,9 @@ class Endpoint:
             update = mailbox.accept(frame.head, frame.payload.data, t, message.payload_hash, sender)
             header = update.header
             if header.round != signed_round:
-                raise FrameError("E423", "signed for another round than its header names")
+                raise FrameError(
+                    codes.INVALID_ROUND, "signed for another round than its header names"
+                )
             # One witness is found among the neighbours; more must be passed on from further away.
             if header.kind != "update" or header.round > round or self.settings.witnesses > 1:
                 self.signer.verify_witnesses(frame)
@@ -134,7 +137,7 @@ class Endpoint:
         """Return the frame in a message, and the round that the link's other end signed it for."""
         assert message.payload is not None
         if message.sender == self.name or message.sender not in self.settings.peers:
-            raise FrameError("E405", "sender is not a peer")
+            raise FrameError(codes.UNKNOWN_SENDER, "sender is not a peer")
         frame = Frame(message.head, message.payload, message.signature)
         frame = self.signer.sealer.open(frame, message.sender)
         return frame, self.signer.verify(frame, message.sender)

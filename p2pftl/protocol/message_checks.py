@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
@@ -28,30 +29,36 @@ def check_claims(
     header = update.header
     _check_role(header)
     if header.sent_at > update.arrived_at:
-        raise FrameError("E425", "sent after it arrived")
+        raise FrameError(codes.IMPLAUSIBLE_HEADER, "sent after it arrived")
     if header.kind == "answer":
         if not 0 <= header.model < header.models:
-            raise FrameError("E425", "a model that is not among those offered")
+            raise FrameError(codes.IMPLAUSIBLE_HEADER, "a model that is not among those offered")
         if settings.pace.lockstep and header.last_merged > proofs.highest:
-            raise FrameError("E423", "the cloud names a round that no twin has reached")
+            raise FrameError(
+                codes.INVALID_ROUND, "the cloud names a round that no twin has reached"
+            )
         return
     if header.closes < header.sent_at or header.degree >= len(settings.everyone):
-        raise FrameError("E425", "an impossible deadline or number of partners")
+        raise FrameError(codes.IMPLAUSIBLE_HEADER, "an impossible deadline or number of partners")
     if header.round >= settings.rounds:
         # Only the cloud knows this for sure: a twin may have been told to stop early.
         if header.kind == "upload":
-            raise FrameError("E423", "a round after the last one")
+            raise FrameError(codes.INVALID_ROUND, "a round after the last one")
     elif header.kind == "update" and header.sender not in topology.in_neighbours(
         header.receiver, header.round
     ):
-        raise FrameError("E422", "its sender is not a neighbour in that round")
+        raise FrameError(codes.NOT_A_NEIGHBOUR, "its sender is not a neighbour in that round")
 
 
 def _check_role(header: FrameHeader) -> None:
     if (header.kind == "answer") != (header.sender == CLOUD):
-        raise FrameError("E421", "only the cloud answers, and it does nothing else")
+        raise FrameError(
+            codes.FORBIDDEN_MESSAGE_KIND, "only the cloud answers, and it does nothing else"
+        )
     if (header.kind == "upload") != (header.receiver == CLOUD):
-        raise FrameError("E421", "uploads are for the cloud, and nothing else is")
+        raise FrameError(
+            codes.FORBIDDEN_MESSAGE_KIND, "uploads are for the cloud, and nothing else is"
+        )
 
 
 def find_round_limit(proofs: RoundProofs, twins: int, number: int, *, in_step: bool) -> int:

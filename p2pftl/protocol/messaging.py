@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.learning.interfaces import CurrentData, Teacher
 from p2pftl.params import Ranges, Vector, scatter_ranges
@@ -228,16 +229,16 @@ def check_in_time(
             or current.upload_number != header.reply_to
             or update.arrived_at > current.cloud_deadline
         ):
-            raise FrameError("E409", "the cloud's answer came too late")
+            raise FrameError(codes.LATE_MESSAGE, "the cloud's answer came too late")
         return
     if retired or header.round >= settings.rounds:
-        raise FrameError("E409", "no round left to merge it in")
+        raise FrameError(codes.LATE_MESSAGE, "no round left to merge it in")
     if (
         settings.pace.lockstep
         and not settings.aggregator.requires_every_update
         and header.round < completed
     ):
-        raise FrameError("E409", "its round is over")
+        raise FrameError(codes.LATE_MESSAGE, "its round is over")
 
 
 def find_settled_peers(waiting: Iterable[ReceivedUpdate], number: int) -> set[str]:

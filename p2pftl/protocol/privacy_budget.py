@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import CheckpointError
 from p2pftl.events import PrivacySpent
@@ -49,7 +50,9 @@ class PrivacyLedger:
             self.steps = int(self.file.read_text(encoding="ascii"))
         except (OSError, ValueError):
             problem, fix = "the privacy spent cannot be read", "restore the file, or start anew"
-            raise CheckpointError("E511", problem, where=str(self.file), fix=fix) from None
+            raise CheckpointError(
+                codes.DAMAGED_PRIVACY_BUDGET, problem, where=str(self.file), fix=fix
+            ) from None
 
     def restore(self, steps: int, crashes: int) -> None:
         """Continue from a saved state.
@@ -92,7 +95,7 @@ class PrivacyLedger:
                 write_atomically(self.file, f"{self.steps}\n", durable=True)
             except OSError as error:
                 problem = f"the privacy spent cannot be written (errno {error.errno})"
-                raise CheckpointError("E509", problem, fix="free some space") from None
+                raise CheckpointError(codes.DISK_FULL, problem, fix="free some space") from None
         spent = PrivacySpent(
             t=t,
             twin=self.task.name,

@@ -7,6 +7,7 @@ import struct
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.params import Vector
 from p2pftl.protocol.interfaces import WeightedUpdate
@@ -57,13 +58,16 @@ class Offer:
                 receiver was answered, so that the difference of two sums might show them
         """
         if view.receiver not in self.receivers or view.ranges != self.header.ranges:
-            raise FrameError("E430", "a view of values that were not offered")
+            raise FrameError(codes.INVALID_SECURE_VIEW, "a view of values that were not offered")
         if not {member.name for member in view.members} <= set(neighbours):
-            raise FrameError("E430", "a view with twins that are not the receiver's neighbours")
+            raise FrameError(
+                codes.INVALID_SECURE_VIEW,
+                "a view with twins that are not the receiver's neighbours",
+            )
         if problem := masks.find_problem([member.weight for member in view.members]):
-            raise FrameError("E430", f"a view with {problem}")
+            raise FrameError(codes.INVALID_SECURE_VIEW, f"a view with {problem}")
         if self.views.get(view.receiver, view.digest) != view.digest:
-            raise FrameError("E431", "a second view of the same values")
+            raise FrameError(codes.SECOND_SECURE_VIEW, "a second view of the same values")
 
 
 @dataclass

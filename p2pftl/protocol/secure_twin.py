@@ -24,7 +24,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl import events
+from p2pftl import codes, events
 from p2pftl.errors import FrameError
 from p2pftl.params import count_elements
 from p2pftl.protocol.checkpoint import EMPTY_VECTOR
@@ -103,11 +103,13 @@ class MaskedTwin(Twin):
         if header.kind == "view":
             self._read_view(update)
         elif size != sizes.get(header.kind, 0) and not header.withheld:
-            raise FrameError("E414", f"payload of {size} bytes does not fit its kind")
+            raise FrameError(
+                codes.INVALID_PAYLOAD, f"payload of {size} bytes does not fit its kind"
+            )
         elif header.kind not in MASK_KINDS:
             super()._check_update(update)
         elif header.kind != "roll_call" and not self._is_awaited(header):
-            raise FrameError("E409", "no sum waits for it")
+            raise FrameError(codes.LATE_MESSAGE, "no sum waits for it")
 
     def _use_update(self, t: float, update: ReceivedUpdate) -> None:
         match update.header.kind:
@@ -164,7 +166,7 @@ class MaskedTwin(Twin):
         nonces = {member.name: member.nonce for member in members}
         offer = next((one for one in self.offers if one.nonce == nonces.get(self.name)), None)
         if offer is None:
-            raise FrameError("E409", "the values that it asks for are gone")
+            raise FrameError(codes.LATE_MESSAGE, "the values that it asks for are gone")
         offer.check_view(
             view, self.world.topology.in_neighbours(view.receiver, view.round), self.masks
         )

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl import events
+from p2pftl import codes, events
 from p2pftl.errors import CheckpointError
 from p2pftl.learning.interfaces import (
     CurrentData,
@@ -344,7 +344,7 @@ class Twin:
     def _restore_state(self, state: TwinState, incarnation: int) -> None:
         if state.initial_model_id != self._initial_model_id:
             raise CheckpointError(
-                "E502",
+                codes.DAMAGED_STATE,
                 f"the saved state of {self.name} belongs to another initial model",
                 fix="run the scenario again",
             )

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder
 from p2pftl.errors import CheckpointError
 from p2pftl.events import DeviceLogged, Event
@@ -41,7 +42,7 @@ class DeviceLogWriter:
         expected = list(range(written, written + len(new_entries)))
         if [entry["n"] for entry in new_entries] != expected:
             raise CheckpointError(
-                "E502",
+                codes.DAMAGED_STATE,
                 f"entry {written} of the device log is missing",
                 where=f"{event.twin}{DEVICE_LOG_SUFFIX}",
             )
@@ -76,7 +77,7 @@ class DeviceLogWriter:
 
     def _make_write_error(self, twin: str, error: OSError) -> CheckpointError:
         return CheckpointError(
-            "E509",
+            codes.DISK_FULL,
             f"the device log cannot be written (errno {error.errno})",
             where=f"{twin}{DEVICE_LOG_SUFFIX}",
             fix="free some space",

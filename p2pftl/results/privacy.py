@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.results.formatting import format_count
 from p2pftl.results.run_state import RunState
 
@@ -87,7 +88,8 @@ def list_noise_warnings(facts: Mapping[str, Any]) -> list[str]:
         return []
     units = format_count(sum(twin["units"] for twin in twins), unit)
     return [
-        f"E169 the noise is {ratio:.2f} times as large as all that {units} can add to the model, so"
+        f"{codes.DP_NOISE_TOO_LARGE} the noise is {ratio:.2f} times as large as all that {units}"
+        " can add to the model, so"
         " it may learn little or nothing; use more patients or fewer trained parameters, or raise"
         " privacy.epsilon (docs/privacy.md, Few patients)"
     ]

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 
 import msgpack
 
-from p2pftl import events
+from p2pftl import codes, events
 from p2pftl.errors import CheckpointError
 from p2pftl.events import Event
 
@@ -81,7 +81,7 @@ class EventRecorder:
             self._file: BinaryIO = self._written_path.open("wb")
         except OSError as error:
             raise CheckpointError(
-                "E510",
+                codes.OUTPUT_NOT_WRITABLE,
                 f"cannot be written ({_describe_os_error(error)})",
                 where=str(path),
                 fix="choose another --out",
@@ -164,7 +164,9 @@ class EventRecorder:
 
     def _make_write_error(self, error: OSError) -> CheckpointError:
         problem = f"events cannot be written ({_describe_os_error(error)})"
-        return CheckpointError("E509", problem, where=str(self.path), fix="free some space")
+        return CheckpointError(
+            codes.DISK_FULL, problem, where=str(self.path), fix="free some space"
+        )
 
     def __enter__(self) -> EventRecorder:
         return self
@@ -209,7 +211,7 @@ def read_events(path: Path) -> Iterator[tuple[float, Event]]:
         file = path.open("rb")
     except OSError as error:
         raise CheckpointError(
-            "E501",
+            codes.RUN_NOT_FOUND,
             f"no events here ({_describe_os_error(error)})",
             where=str(path),
             fix="give the folder of a run",
@@ -253,7 +255,7 @@ def _decode_event(item: Any, path: Path, count: int) -> tuple[float, Event]:
 
 def _make_read_error(path: Path, count: int) -> CheckpointError:
     return CheckpointError(
-        "E505",
+        codes.INCOMPATIBLE_VERSION,
         f"event {count} cannot be read",
         where=str(path),
         fix="was it written by a newer p2pftl?",

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
-from p2pftl import events
+from p2pftl import codes, events
 from p2pftl.events import Event
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.results.exchange_gains import TransferLedger
@@ -24,7 +24,9 @@ from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
 
 CLOUD = "cloud"
 # duplicate, older incarnation, late: normal in a network, so they are counted but not announced
-UNANNOUNCED_REFUSALS = frozenset({"E407", "E408", "E409"})
+UNANNOUNCED_REFUSALS = frozenset(
+    {codes.DUPLICATE_MESSAGE, codes.OLD_INCARNATION, codes.LATE_MESSAGE}
+)
 
 
 @dataclass(slots=True)
@@ -261,7 +263,8 @@ class RunState:
         if counts := self.accepted_nobody:
             twin, most = min(counts.items(), key=lambda item: (-item[1], item[0]))
             warnings.append(
-                f"E164 the rule accepted nobody in {format_count(counts.total(), 'merge')} of"
+                f"{codes.NOT_ROBUST} the rule accepted nobody in"
+                f" {format_count(counts.total(), 'merge')} of"
                 f" {format_count(len(counts), 'twin')}, most often at {twin} ({most} of"
                 f" {self.rounds} rounds): a twin then learns alone"
             )

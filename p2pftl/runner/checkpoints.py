@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from p2pftl import events
+from p2pftl import codes, events
 from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.events import Event
 from p2pftl.results import record, summary
@@ -246,7 +246,7 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
     now = dict(_flatten(yaml.safe_load(dump_scenario(scenario))))
     if now["rounds"] < before["rounds"]:
         raise UsageError(
-            "E503",
+            codes.CANNOT_RESUME,
             f"the run has {before['rounds']} rounds, {now['rounds']} are asked for",
             where=str(folder),
             fix="a run that continues can only get more rounds",
@@ -256,7 +256,7 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
         old, new = before.get(key), now.get(key)
         if old != new and key.split(".")[0] not in CHANGEABLE_KEYS and not _are_paths(old, new):
             raise UsageError(
-                "E503",
+                codes.CANNOT_RESUME,
                 f"{key} is {_format_value(new)}, the run was started with {_format_value(old)}",
                 where=str(folder),
                 fix="leave it as it was, or start a new run",
@@ -273,7 +273,7 @@ def _check_privacy_plan(folder: Path, before: Mapping[str, Any], now: Mapping[st
         return
     if now["rounds"] != before["rounds"] and before["privacy.noise"] is None:
         raise UsageError(
-            "E168",
+            codes.PRIVACY_BUDGET_CHANGED,
             f"its {before['rounds']} rounds spend all of epsilon {before['privacy.epsilon']:g},"
             " so no twin could train in more",
             where=str(folder),
@@ -281,7 +281,9 @@ def _check_privacy_plan(folder: Path, before: Mapping[str, Any], now: Mapping[st
         )
     if now["checkpoint.every"] != before["checkpoint.every"]:
         problem = "checkpoint.every says how much privacy a crash costs"
-        raise UsageError("E168", problem, where=str(folder), fix="leave it as it was")
+        raise UsageError(
+            codes.PRIVACY_BUDGET_CHANGED, problem, where=str(folder), fix="leave it as it was"
+        )
 
 
 def read_seed(folder: Path) -> int:
@@ -299,7 +301,7 @@ def _read_scenario(folder: Path) -> Mapping[str, Any]:
         return dict(yaml.safe_load(text))
     except (OSError, ValueError, TypeError, yaml.YAMLError):
         raise UsageError(
-            "E501", "holds no run", where=str(folder), fix="give the folder of a run"
+            codes.RUN_NOT_FOUND, "holds no run", where=str(folder), fix="give the folder of a run"
         ) from None
 
 
@@ -325,7 +327,7 @@ def check_same_data(folder: Path, now: events.RunPlanned) -> None:
         # with as many images as before, but others, test patients could be trained on
         if old != new or (key == "data" and before.data_checksum not in ("", now.data_checksum)):
             raise UsageError(
-                "E503",
+                codes.CANNOT_RESUME,
                 f"the {key} of the scenario are not those that the run was started with",
                 where=str(folder),
                 fix="restore the same files, or start a new run",

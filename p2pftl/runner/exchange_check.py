@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence, Set
 
+from p2pftl import codes
 from p2pftl.events import (
     Event,
     FrameHeard,
@@ -19,8 +20,11 @@ from p2pftl.results.secure_aggregation import MaskedSums
 from p2pftl.world.incidents import DeviceFault, Incident
 from p2pftl.world.topology import CLOUD
 
-LATE = "E409"
-HARMLESS = ("E407", "E408")  # duplicates, and frames from before a revival
+LATE = codes.LATE_MESSAGE
+HARMLESS = (
+    codes.DUPLICATE_MESSAGE,
+    codes.OLD_INCARNATION,
+)  # duplicates, and frames from before a revival
 # The exchange of a participant failed if it refused this share of the frames that arrived, ...
 FAILED_SHARE = 0.9
 FAILED_TAIL = 0.5  # ... or this share since it accepted the last one.

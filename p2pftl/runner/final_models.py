@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.attacks.interfaces import list_liars
 from p2pftl.errors import CheckpointError
@@ -178,7 +179,7 @@ def _make_disk_error(folder: Path, size: int, error: OSError) -> CheckpointError
     if error.errno in DISK_FULL:
         free = shutil.disk_usage(folder.parent).free
         problem = f"the models need {format_bytes(size)}, {format_bytes(free)} are free"
-    return CheckpointError("E509", problem, where=str(folder), fix="free some space")
+    return CheckpointError(codes.DISK_FULL, problem, where=str(folder), fix="free some space")
 
 
 class _ConsensusDistance:

@@ -15,7 +15,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from p2pftl import __version__
+from p2pftl import __version__, codes
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.events import Event, RoundDone, RunPlanned, SinkPolicy
@@ -560,7 +560,9 @@ def show_topology(
             out.write_bytes(picture)
         except OSError as error:
             raise UsageError(
-                "E102", f"cannot be written (errno {error.errno})", where=str(out)
+                codes.FILE_NOT_ACCESSIBLE,
+                f"cannot be written (errno {error.errno})",
+                where=str(out),
             ) from error
         print_text(f"picture {out}")
     return DONE

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
 
+from p2pftl import codes
 from p2pftl.errors import UsageError
 from p2pftl.policy_files import CODE_FOLDER, PolicyFile, copy_policy_files
 from p2pftl.report.figures.folder import remove_figures
@@ -137,20 +138,22 @@ class RunFolder:
             if not self.path.exists():
                 return
             if not self.path.is_dir():
-                raise UsageError("E601", "is a file, a run needs a folder", where=where, fix=fix)
+                raise UsageError(
+                    codes.OUTPUT_EXISTS, "is a file, a run needs a folder", where=where, fix=fix
+                )
             existing = {entry.name for entry in self.path.iterdir()}
         except OSError as error:
             raise self._build_access_error("read", error) from error
         if existing and not force:
             raise UsageError(
-                "E601",
+                codes.OUTPUT_EXISTS,
                 "is not empty",
                 where=where,
                 fix=f"{fix}, --resume to continue the run in it, or --force to write over it",
             )
         if (self.path / TWINS_FOLDER / LEDGER_FILE).exists():
             raise UsageError(
-                "E601",
+                codes.OUTPUT_EXISTS,
                 f"holds {TWINS_FOLDER} of real scanners, which no run writes over",
                 where=where,
                 fix=fix,
@@ -163,7 +166,7 @@ class RunFolder:
         conflicts = sorted(existing & {*RUN_FILES, *RUN_SUBFOLDERS})
         if conflicts and not has_run:
             raise UsageError(
-                "E601",
+                codes.OUTPUT_EXISTS,
                 f"holds {conflicts[0]}, but no run that could be written over",
                 where=where,
                 fix=fix,
@@ -171,7 +174,7 @@ class RunFolder:
 
     def _build_access_error(self, action: str, error: OSError) -> UsageError:
         return UsageError(
-            "E510",
+            codes.OUTPUT_NOT_WRITABLE,
             f"cannot be {action} (errno {error.errno})",
             where=str(self.path),
             fix="choose another --out",
@@ -196,7 +199,7 @@ class RunFolder:
         except BlockingIOError:
             lock.close()
             raise UsageError(
-                "E512",
+                codes.FOLDER_LOCKED,
                 "another process runs in this folder",
                 where=str(self.path),
                 fix="wait until it has ended, or choose another --out",
@@ -227,7 +230,7 @@ def check_outside_scenario(out: Path, scenario: Path, what: str) -> None:
     file = os.path.realpath(scenario)
     if os.path.realpath(out) in (file, os.path.dirname(file)):
         raise UsageError(
-            "E602",
+            codes.OUTPUT_OVERLAPS_INPUT,
             f"the {what} cannot be written into the folder of the scenario",
             where=str(out),
             fix="choose another --out",

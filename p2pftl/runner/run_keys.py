@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import astuple, replace
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder
 from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.protocol.security.key_files import check_permissions, open_key_folder
@@ -57,7 +58,7 @@ def load_run_keys(state: Path, given: Path | None) -> KeyStore:
     except (OSError, CheckpointError):
         problem = "the keys of the run are missing or damaged"
         fix = "restore the file, or start a new run"
-        raise UsageError("E608", problem, where=str(file), fix=fix) from None
+        raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(file), fix=fix) from None
     public = {name: PublicKeys(*pair) for name, pair in saved["public"].items()}
     ring = KeyRing(public, saved["run_nonce"])
     if given is None and saved["private"]:
@@ -66,5 +67,5 @@ def load_run_keys(state: Path, given: Path | None) -> KeyStore:
     if not keys or keys.ring.public != public:
         problem = "the run was started with other keys"
         fix = "leave it and its files as they were, or start a new run"
-        raise UsageError("E608", problem, where="security.keys", fix=fix)
+        raise UsageError(codes.INVALID_KEY_FILE, problem, where="security.keys", fix=fix)
     return replace(keys, ring=ring)

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.attacks.interfaces import list_liars
 from p2pftl.data.cohort import Sample
@@ -131,7 +132,7 @@ class SourceStage:
         if self.task.model != MEAN_MODEL and self.task.model not in names:
             fix = suggest_name(self.task.model, (*names, MEAN_MODEL))
             raise ScenarioError(
-                "E120",
+                codes.UNKNOWN_TWIN,
                 f"source.model: {self.task.model} is no twin of {self.scenario.name}",
                 fix=fix,
             )
@@ -144,7 +145,9 @@ class SourceStage:
                 f" those of this scenario {', '.join(classes)}"
             )
             raise ScenarioError(
-                "E128", problem, fix="leave source.head out: only the body is taken then"
+                codes.CONFLICTING_SETTINGS,
+                problem,
+                fix="leave source.head out: only the body is taken then",
             )
 
     def _check_shared_studies(self) -> None:
@@ -162,7 +165,7 @@ class SourceStage:
                 " the model may have seen test images"
             )
             raise ScenarioError(
-                "E136",
+                codes.SOURCE_TASK_OVERLAP,
                 problem,
                 fix="use other data, or `overlap: true`, which allows shared training studies",
             )
@@ -172,7 +175,7 @@ class SourceStage:
                 " scenario is tested on"
             )
             raise ScenarioError(
-                "E136",
+                codes.SOURCE_TASK_OVERLAP,
                 problem,
                 fix="give both the same data, twins apart, and the same share `test`",
             )
@@ -195,7 +198,7 @@ class SourceStage:
                 f"the model of the source task {self.scenario.name} lacks"
                 f" {', '.join(missing[:3])}{more}"
             )
-            raise ScenarioError("E127", problem, fix="give both the same backbone")
+            raise ScenarioError(codes.INVALID_WEIGHTS, problem, fix="give both the same backbone")
         from safetensors.numpy import save
 
         try:
@@ -203,7 +206,7 @@ class SourceStage:
             write_atomically(file, save({name: model[name] for name in names}))
         except OSError as error:
             raise UsageError(
-                "E510",
+                codes.OUTPUT_NOT_WRITABLE,
                 f"cannot be written (errno {error.errno})",
                 where=str(file),
                 fix="free some space",
@@ -238,21 +241,21 @@ def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
         content = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         raise UsageError(
-            "E619",
+            codes.SOURCE_RUN_INCOMPLETE,
             "holds no complete run of the source task",
             where=str(folder),
             fix=again,
         ) from None
     if text != dump_scenario(scenario):
         raise UsageError(
-            "E619",
+            codes.SOURCE_RUN_INCOMPLETE,
             f"holds a run of another scenario than {scenario.name} with this seed",
             where=str(folder),
             fix=again,
         )
     if not isinstance(content, dict) or content.get("status") != "done":
         raise UsageError(
-            "E619",
+            codes.SOURCE_RUN_INCOMPLETE,
             "the run of the source task was degraded or interrupted",
             where=str(folder),
             fix=f"see its report; {again}",
@@ -281,7 +284,7 @@ def _load_source_model(
         file = folder / f"{model}.safetensors"
         if not file.is_file():
             raise UsageError(
-                "E619",
+                codes.SOURCE_RUN_INCOMPLETE,
                 f"twin {model} was lost before the end",
                 where=str(folder),
                 fix="take source.model: mean",
@@ -290,7 +293,11 @@ def _load_source_model(
         return tensors
     files = sorted(file for file in folder.glob("*.safetensors") if file.stem not in liars)
     if not files:
-        raise UsageError("E619", "no twin of the source task left a model", where=str(folder))
+        raise UsageError(
+            codes.SOURCE_RUN_INCOMPLETE,
+            "no twin of the source task left a model",
+            where=str(folder),
+        )
     sums = {name: np.zeros(tensor.shape) for name, tensor in load_file(files[0]).items()}
     for file in files:
         tensors = load_file(file)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import CheckpointError, ScenarioError
@@ -64,12 +65,14 @@ def score_rescanned_slices(run: Path, name: str, now: Scanner, then: Scanner) ->
     source, file = scenario.data.source, run / MODELS_FOLDER / f"{name}.safetensors"
     if type(source).load_anatomy is DataSource.load_anatomy:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"{get_policy_name(source)} images were acquired already",
             fix="only phantoms can be scanned again",
         )
     if not file.is_file():
-        raise ScenarioError("E118", f"the run kept no model of {name}", fix="models: trained")
+        raise ScenarioError(
+            codes.OUT_OF_RANGE, f"the run kept no model of {name}", fix="models: trained"
+        )
     from p2pftl.learning.torch_setup import prepare_torch
 
     prepare_torch()  # before anything imports torch
@@ -96,7 +99,9 @@ def _load_validation_samples(plan: Plan, name: str) -> tuple[Sample, ...]:
     """Return the validation samples of a twin; phantoms missing in the cache are drawn."""
     if name not in plan.shards or not plan.shards[name].validation:
         raise ScenarioError(
-            "E118", f"{name} has no validation slices in this run", fix="raise data.validation"
+            codes.OUT_OF_RANGE,
+            f"{name} has no validation slices in this run",
+            fix="raise data.validation",
         )
     shards = {name: Shard((), plan.shards[name].validation, ())}
     prepared = plan.scenario.data.source.prepare(
@@ -157,7 +162,10 @@ def _load_vector(task: Task, file: Path) -> Vector:
         tensors = {**layout.unflatten(task.initial_parameters()), **load_file(file)}
     except (OSError, SafetensorError) as error:
         raise CheckpointError(
-            "E502", "the model cannot be read", where=file.name, fix="run the scenario again"
+            codes.DAMAGED_STATE,
+            "the model cannot be read",
+            where=file.name,
+            fix="run the scenario again",
         ) from error
     fits = tensors.keys() == set(layout.names) and all(
         tensors[name].shape == tuple(shape)
@@ -165,7 +173,7 @@ def _load_vector(task: Task, file: Path) -> Vector:
     )
     if not fits:
         raise CheckpointError(
-            "E502",
+            codes.DAMAGED_STATE,
             "the model is not one of this scenario",
             where=file.name,
             fix="run the scenario again",

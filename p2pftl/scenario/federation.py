@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Self
 
+from p2pftl import codes
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.scanner import Scanner
@@ -114,7 +115,9 @@ class Federation:
             "left out: their patient belongs to the twin of another scanner; if these are"
             " different people, tell them apart in a column patient of the table"
         )
-        return *catalogue.notes, str(Finding("E306", problem, lost, total, "images"))
+        return *catalogue.notes, str(
+            Finding(codes.PATIENT_IDENTITY, problem, lost, total, "images")
+        )
 
     @property
     def held_out_twins(self) -> frozenset[str]:
@@ -258,7 +261,7 @@ def build_federation(scenario: Scenario) -> Federation:
     left_out_shards = {site: shards.pop(site) for site in data.left_out_sites}
     if scenario.stop and not any(shard.validation for shard in shards.values()):
         raise DataError(
-            "E304",
+            codes.TOO_FEW_PATIENTS,
             "no twin has validation images, which `stop` needs",
             fix="give twins at least two patients, or leave `stop` out",
         )

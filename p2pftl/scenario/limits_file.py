@@ -8,6 +8,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.limits import LimitRule, SitePolicy
@@ -23,9 +24,9 @@ _MATERIALS = sorted({name for ranges in PUBLISHED_RANGES.values() for name in ra
 _EXAMPLE = "write for example `limits: {mean_hu: 4}`"
 # the reader's own texts speak of scenarios
 _FILE_PROBLEMS = {
-    "E101": ("no such file of limits", "check the path"),
-    "E103": ("the file of limits is empty", _EXAMPLE),
-    "E104": ("a file of limits is a mapping (key: value)", _EXAMPLE),
+    codes.SCENARIO_NOT_FOUND: ("no such file of limits", "check the path"),
+    codes.EMPTY_FILE: ("the file of limits is empty", _EXAMPLE),
+    codes.NOT_A_MAPPING: ("a file of limits is a mapping (key: value)", _EXAMPLE),
 }
 
 
@@ -55,7 +56,9 @@ def _read_rules(
     protocols = section.get("protocols", [])
     if not isinstance(protocols, list):
         fix = "write `- {kvp: 80, limits: {mean_hu: 7}}`"
-        raise make_scenario_error("E110", (*path, "protocols"), "must be a list", fix, document)
+        raise make_scenario_error(
+            codes.WRONG_TYPE, (*path, "protocols"), "must be a list", fix, document
+        )
     for number, item in enumerate(protocols):
         yield _read_protocol(document, (*path, "protocols", number), item, scanner)
     for name, item in _check_mapping(document, ("scanners",), section.get("scanners", {})).items():
@@ -67,16 +70,20 @@ def _read_protocol(document: Document, path: KeyPath, value: Any, scanner: str |
     selectors = {key: section[key] for key in _SELECTORS if key in section}
     if not selectors:
         fix = "add kvp, kernel or slice_mm"
-        raise make_scenario_error("E110", path, "names no protocol", fix, document)
+        raise make_scenario_error(codes.WRONG_TYPE, path, "names no protocol", fix, document)
     for key, given in selectors.items():
         if key == "kernel" and not isinstance(given, str):
-            raise make_scenario_error("E112", (*path, key), "must be text", "quote it", document)
+            raise make_scenario_error(
+                codes.AMBIGUOUS_TEXT, (*path, key), "must be text", "quote it", document
+            )
         if key != "kernel" and not (_is_number(given) and given > 0):
-            raise make_scenario_error("E110", (*path, key), "must be a number > 0", "", document)
+            raise make_scenario_error(
+                codes.WRONG_TYPE, (*path, key), "must be a number > 0", "", document
+            )
     values = _read_values(document, path, section)
     if "stale_days" in values["limits"]:
         at, problem = (*path, "limits", "stale_days"), "holds for a scanner, not for a protocol"
-        raise make_scenario_error("E109", at, problem, "move it up", document, key=True)
+        raise make_scenario_error(codes.UNKNOWN_KEY, at, problem, "move it up", document, key=True)
     return LimitRule(scanner, **selectors, **values)
 
 
@@ -91,14 +98,14 @@ def _read_values(document: Document, path: KeyPath, section: dict[str, Any]) -> 
             raise explain_validation_error(error, document, at=(*path, key)) from None
     if values["limits"].get("sd_share", 0) >= 1:
         at, fix = (*path, "limits", "sd_share"), "write 0.2 for 20 %"
-        raise make_scenario_error("E118", at, "must be < 1", fix, document)
+        raise make_scenario_error(codes.OUT_OF_RANGE, at, "must be < 1", fix, document)
     path = (*path, "inserts")
     values["inserts"] = _check_mapping(document, path, section.get("inserts", {}), _MATERIALS)
     for name, pair in values["inserts"].items():
         is_pair = isinstance(pair, list) and len(pair) == 2 and all(map(_is_number, pair))
         if not is_pair or pair[0] >= pair[1]:
             problem, fix = "must be [lowest, highest] in HU", "write for example [941, 1060]"
-            raise make_scenario_error("E110", (*path, name), problem, fix, document)
+            raise make_scenario_error(codes.WRONG_TYPE, (*path, name), problem, fix, document)
     return values
 
 
@@ -107,11 +114,15 @@ def _check_mapping(
 ) -> dict[str, Any]:
     """Return `value` if it is a mapping, with none but `keys` if they are given."""
     if not isinstance(value, dict):
-        raise make_scenario_error("E110", path, "must be a mapping (key: value)", "", document)
+        raise make_scenario_error(
+            codes.WRONG_TYPE, path, "must be a mapping (key: value)", "", document
+        )
     for key in value:
         if keys and key not in keys:
             fix = suggest_name(str(key), keys)
-            raise make_scenario_error("E109", (*path, key), "unknown key", fix, document, key=True)
+            raise make_scenario_error(
+                codes.UNKNOWN_KEY, (*path, key), "unknown key", fix, document, key=True
+            )
     return value
 
 

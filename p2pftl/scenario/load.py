@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 from pydantic import ValidationError
 
+from p2pftl import codes
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.errors import P2pftlError, ScenarioError, TopologyError, suggest_name
 from p2pftl.policy_files import find_policy_files
@@ -69,7 +70,7 @@ def load_scenario(
         return scenario
     if variant not in variants:
         fix = suggest_name(variant, variants) if variants else "the scenario has no variants"
-        raise ScenarioError("E109", f"no variant {variant}", where=str(path), fix=fix)
+        raise ScenarioError(codes.UNKNOWN_KEY, f"no variant {variant}", where=str(path), fix=fix)
     return variants[variant]
 
 
@@ -90,7 +91,7 @@ def load_with_variants(
     base, changes = split_variants(document)
     if len(changes) > MAX_VARIANTS:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"variants: has {len(changes):,} entries; allowed: up to {MAX_VARIANTS}",
             where=document.place(("variants",)),
             fix="divide them among several scenarios",
@@ -156,7 +157,7 @@ def _apply_variant(
 ) -> Document:
     if not isinstance(changes.value, dict):
         raise ScenarioError(
-            "E110",
+            codes.WRONG_TYPE,
             f"variants.{name} must be a mapping of keys to change",
             where=changes.place(()),
             fix=f"write {name}: {{rounds: 5}}",
@@ -164,7 +165,7 @@ def _apply_variant(
     for key in ("variants", "seeds", "version"):
         if key in changes.value:
             raise ScenarioError(
-                "E109",
+                codes.UNKNOWN_KEY,
                 f"variants.{name}.{key}: a variant cannot change this key",
                 where=changes.place((key,), key=True),
                 fix="remove it",
@@ -205,7 +206,9 @@ def _check_scenario(
         raise _explain_contradiction(contradiction, document)
     if scenario.source is not None and not skip_source_task:
         for key_path, problem, fix in find_source_conflicts(load_source_task(scenario), scenario):
-            raise make_scenario_error("E128", key_path, problem, fix, document, show_value=False)
+            raise make_scenario_error(
+                codes.CONFLICTING_SETTINGS, key_path, problem, fix, document, show_value=False
+            )
     return replace(scenario, seed_chosen=seed_chosen, files=find_policy_files(scenario))
 
 
@@ -213,7 +216,7 @@ def _check_no_variables(document: Document) -> None:
     for path, text in iterate_texts(document.value):
         if _SECRET.search(text):
             raise make_scenario_error(
-                "E135",
+                codes.ENVIRONMENT_VARIABLE,
                 path,
                 "environment variables are not replaced",
                 "write the value itself; keep secrets out",
@@ -229,7 +232,7 @@ def _explain_contradiction(contradiction: Contradiction, document: Document) -> 
         contradiction.fix,
         document,
         key=contradiction.key,
-        show_value=contradiction.code in ("E126", "E127"),
+        show_value=contradiction.code in (codes.UNKNOWN_POLICY, codes.INVALID_WEIGHTS),
     )
     kind = TopologyError if contradiction.code.startswith("E2") else ScenarioError
     where = contradiction.where or error.where

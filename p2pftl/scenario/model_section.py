@@ -15,6 +15,7 @@ from typing import Any, get_args
 from pydantic import ValidationInfo
 from pydantic_core import CoreSchema, core_schema
 
+from p2pftl import codes
 from p2pftl.errors import P2pftlError, ScenarioError, suggest_name
 from p2pftl.learning.config import Backbone, CustomModelSpec
 from p2pftl.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
@@ -74,7 +75,11 @@ def _read_model(spec_class: type, value: Any, info: ValidationInfo) -> Any:
         return fill_section(spec_class, value, info)
     if {"use", "backbone"} <= value.keys() and ":" not in str(value["use"]):
         raise make_validation_error(
-            "E128", "means the same as `use`", "keep one of them", at=("backbone",), key=True
+            codes.CONFLICTING_SETTINGS,
+            "means the same as `use`",
+            "keep one of them",
+            at=("backbone",),
+            key=True,
         )
     key, names = "use" if "use" in value else "backbone", get_args(Backbone)
     reference = value.get(key)
@@ -85,7 +90,7 @@ def _read_model(spec_class: type, value: Any, info: ValidationInfo) -> Any:
         return fill_section(spec_class, {"backbone": reference, **settings}, info)
     if not isinstance(reference, str) or not re.fullmatch(_REFERENCE, reference):
         raise make_validation_error(
-            "E126",
+            codes.UNKNOWN_POLICY,
             f"must be one of {', '.join(names)}, or MODULE:NAME such as {_EXAMPLE}",
             suggest_name(str(reference), names),
             at=(key,),
@@ -117,7 +122,7 @@ def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | None:
         if "." in module.removesuffix(".py"):
             if not _is_installed(module.partition(".")[0]):
                 raise ScenarioError(
-                    "E139",
+                    codes.USER_CODE_NOT_LOADED,
                     f"no package {module.partition('.')[0]} is installed",
                     fix="install it, or name a Python file beside the scenario",
                 )

@@ -15,6 +15,7 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 
 _FIX = "put it into a Python file beside the scenario, and name it as FILE:NAME"
@@ -33,7 +34,9 @@ def write_module(objects: Mapping[str, Any]) -> str:
     for name, value in objects.items():
         if not (inspect.isclass(value) or inspect.isfunction(value)) or not name.isidentifier():
             problem = f"classes: {name} is no class or function with a name of Python"
-            raise ScenarioError("E139", problem, fix='write classes={"MyNet": MyNet}')
+            raise ScenarioError(
+                codes.USER_CODE_NOT_LOADED, problem, fix='write classes={"MyNet": MyNet}'
+            )
         module.add_definition(name, value)
     return "\n\n".join(dict.fromkeys(module.statements)) + "\n"
 
@@ -75,14 +78,18 @@ class _Module:
             self.statements.append(f"{name} = {value!r}")
         else:
             problem = f"classes: the code uses {name}, a {type(value).__name__} of the notebook"
-            raise ScenarioError("E139", problem, fix=f"make it inside the class, or {_FIX}")
+            raise ScenarioError(
+                codes.USER_CODE_NOT_LOADED, problem, fix=f"make it inside the class, or {_FIX}"
+            )
 
     def _claim_name(self, name: str, value: Any) -> bool:
         """Return whether the name is new; in one module it can mean only one object."""
         is_new = name not in self._values
         if self._values.setdefault(name, value) is not value:
             problem = f"classes: two different objects are called {name}"
-            raise ScenarioError("E139", problem, fix="rename one, or run their cells again")
+            raise ScenarioError(
+                codes.USER_CODE_NOT_LOADED, problem, fix="rename one, or run their cells again"
+            )
         return is_new
 
 
@@ -133,7 +140,11 @@ def _read_source(value: Any, namespace: Mapping[str, Any]) -> str:
                     first = min([node.lineno, *(part.lineno for part in node.decorator_list)])
                     lines = cell.split("\n")[first - 1 : node.end_lineno]
                     return textwrap.dedent("\n".join(lines)).rstrip()
-    raise ScenarioError("E139", f"classes: the source of {value.__name__} is not known", fix=_FIX)
+    raise ScenarioError(
+        codes.USER_CODE_NOT_LOADED,
+        f"classes: the source of {value.__name__} is not known",
+        fix=_FIX,
+    )
 
 
 def _list_free_names(source: str) -> set[str]:

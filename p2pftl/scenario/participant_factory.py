@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pftl import codes
 from p2pftl.attacks.interfaces import ScriptedAttack, list_liars, list_triggers
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
@@ -226,7 +227,12 @@ class ParticipantFactory:
             return None
         if not isinstance(task, LocalTask) or not task.fit.__module__.startswith("p2pftl."):
             problem = "the task has a `fit` of its own, to which no noise can be added"
-            raise ScenarioError("E166", problem, where="privacy", fix="derive it from NetworkTask")
+            raise ScenarioError(
+                codes.DP_UNSUPPORTED_TASK,
+                problem,
+                where="privacy",
+                fix="derive it from NetworkTask",
+            )
         planned, file = self.privacy[name], None
         if self.ledgers is not None and planned.mechanism.privacy.randomness == "system":
             file = self.ledgers / f"{name}.steps"

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.data.cohort import measure_target_scale
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.batching import samples_seen
@@ -367,7 +368,8 @@ class Plan(Federation):
         end = self.predict_cost()["virtual_seconds"]
         attacks = [{"kind": "attack", "at": attack.at} for attack in self.scenario.attacks]
         return [
-            f"E119 {incident['kind']} at {incident['at']:g} s may never happen: the run is"
+            f"{codes.AFTER_END_OF_RUN} {incident['kind']} at {incident['at']:g} s may never happen:"
+            " the run is"
             f" predicted to end at {end:.0f} s"
             for incident in (*self.world.timeline(), *attacks)
             if incident["at"] > end

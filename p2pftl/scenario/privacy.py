@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.data.cohort import Shard
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.privacy.accounting import MAX_NOISE, compute_epsilon, find_noise, round_up
@@ -64,7 +65,9 @@ def plan_privacy(
             first = mechanism.compute_epsilon(by_round[0])
             problem = f"{name} would spend epsilon {first:.3g} in its first round, and never train"
             fix = "leave noise out, or raise it"
-            raise ScenarioError("E129", problem, where="privacy.epsilon", fix=fix)
+            raise ScenarioError(
+                codes.INVALID_PRIVACY_BUDGET, problem, where="privacy.epsilon", fix=fix
+            )
         planned[name] = TwinPrivacy(mechanism, steps, per_crash)
     return planned
 
@@ -76,7 +79,7 @@ def _choose_mechanism(
     units, rate = group_rows(shard.train, privacy.unit), min(1.0, batch / len(shard.train))
     if privacy.delta >= 1 / len(units):
         raise ScenarioError(
-            "E129",
+            codes.INVALID_PRIVACY_BUDGET,
             f"{privacy.delta:g} would allow {name} to publish one of its {len(units)}"
             f" {privacy.unit}s outright",
             where="privacy.delta",
@@ -85,7 +88,12 @@ def _choose_mechanism(
     noise = privacy.noise or find_noise(rate, privacy.epsilon, steps, privacy.delta)
     if noise is None:
         problem = f"{name} cannot stay below it in {steps} steps even with noise {MAX_NOISE:g}"
-        raise ScenarioError("E129", problem, where="privacy.epsilon", fix="raise it, or train less")
+        raise ScenarioError(
+            codes.INVALID_PRIVACY_BUDGET,
+            problem,
+            where="privacy.epsilon",
+            fix="raise it, or train less",
+        )
     return GaussianMechanism(privacy, units, rate, noise)
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol
 from annotated_types import Ge, Gt, Interval, Le, Len, Lt
 from pydantic import AfterValidator, WithJsonSchema
 
+from p2pftl import codes
 from p2pftl.attacks.interfaces import BACKDOOR_SUCCESS, ScriptedAttack, list_triggers
 from p2pftl.data.cohort import DataSource, PatientSplit
 from p2pftl.data.kernel_table import Kernel
@@ -63,7 +64,7 @@ class TopologyPolicy(Protocol):
 def _check_name(name: str) -> str:
     if not NAME_PATTERN.fullmatch(name):
         raise make_validation_error(
-            "E125",
+            codes.INVALID_NAME,
             "cannot be the name of a folder",
             "use at most 64 letters, digits, '.', '_' and '-', starting with a letter or digit",
         )
@@ -73,7 +74,7 @@ def _check_name(name: str) -> str:
 def _check_version(version: int) -> int:
     if version > SCHEMA_VERSION:
         raise make_validation_error(
-            "E133",
+            codes.NEWER_FORMAT,
             f"written for a newer p2pftl; this one reads up to version {SCHEMA_VERSION}",
             "upgrade p2pftl",
         )
@@ -84,7 +85,10 @@ def _check_distinct_seeds(seeds: tuple[int, ...]) -> tuple[int, ...]:
     twice = sorted({seed for seed in seeds if seeds.count(seed) > 1})
     if twice:
         raise make_validation_error(
-            "E118", f"{twice[0]} is listed twice", "list each seed once", show_value=False
+            codes.OUT_OF_RANGE,
+            f"{twice[0]} is listed twice",
+            "list each seed once",
+            show_value=False,
         )
     return seeds
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 import yaml
 
-from p2pftl import __version__
+from p2pftl import __version__, codes
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec
 from p2pftl.policy_files import OwnFunction, format_reference
@@ -114,7 +114,7 @@ def _require_policy_name(interface: str, policy: object) -> str:
     name = format_reference(policy) or find_registered_name(interface, policy)
     if not name:
         raise ScenarioError(
-            "E126",
+            codes.UNKNOWN_POLICY,
             f"{type(policy).__qualname__} is not registered for {interface}",
             fix=f"add an entry point to p2pftl.{interface}",
         )

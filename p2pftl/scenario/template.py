@@ -7,6 +7,7 @@ import os
 from importlib.resources import files
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.data.archives import is_folder
 from p2pftl.errors import DataError, UsageError
 from p2pftl.scenario.schema import NAME_PATTERN
@@ -20,7 +21,7 @@ def render_starter(path: Path, images: Path | None) -> str:
         return text
     if not is_folder(images):
         fix = "give a folder that holds one folder of images for each class"
-        raise DataError("E301", "no such folder", where=str(images), fix=fix)
+        raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(images), fix=fix)
     if not images.is_absolute():  # in a scenario, paths start at the folder of its file
         images = Path(os.path.relpath(images.resolve(), path.parent.resolve()))
     return text.replace("path: FOLDER", f"path: {json.dumps(str(images), ensure_ascii=False)}")
@@ -43,11 +44,14 @@ def write_starter(target: str, *, images: Path | None = None, force: bool = Fals
     if not NAME_PATTERN.fullmatch(path.stem):
         fix = "use at most 64 letters, digits, '.', '_' and '-', starting with a letter or digit"
         raise UsageError(
-            "E613", "this cannot be the name of a scenario", where=str(path)[:100], fix=fix
+            codes.INVALID_OPTIONS,
+            "this cannot be the name of a scenario",
+            where=str(path)[:100],
+            fix=fix,
         )
     if path.is_dir() or (path.exists() and not force):
         raise UsageError(
-            "E601",
+            codes.OUTPUT_EXISTS,
             "exists already",
             where=str(path),
             fix="choose another name" + ("" if path.is_dir() else ", or --force"),
@@ -56,7 +60,7 @@ def write_starter(target: str, *, images: Path | None = None, force: bool = Fals
         path.write_text(render_starter(path, images), "utf-8")
     except OSError as error:
         raise UsageError(
-            "E601",
+            codes.OUTPUT_EXISTS,
             f"cannot be written ({type(error).__name__})",
             where=str(path),
             fix="choose an existing folder",

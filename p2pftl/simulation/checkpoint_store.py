@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import CheckpointError
 from p2pftl.events import EVENT_TYPES
@@ -156,9 +157,9 @@ class CheckpointHistory:
                 for file in set(saved["files"].values()):
                     check_state_file(memoryview(_read_file(folder / file, "checkpoint")))
             except CheckpointError as error:
-                if error.code == "E505":
+                if error.code == codes.INCOMPATIBLE_VERSION:
                     raise
-                if error.code != "E501" or (folder / CONTENTS_FILE).exists():
+                if error.code != codes.RUN_NOT_FOUND or (folder / CONTENTS_FILE).exists():
                     self.damaged.append(folder.name)
                 continue
             if not is_wanted(saved["contents"]):
@@ -201,7 +202,7 @@ def translate_disk_errors(what: str) -> Iterator[None]:
     except OSError as error:
         reason = "the disk is full" if error.errno in DISK_FULL else f"errno {error.errno}"
         raise CheckpointError(
-            "E509",
+            codes.DISK_FULL,
             f"{what} cannot be written ({reason})",
             fix="free some space",
         ) from error
@@ -211,7 +212,7 @@ def _read_file(file: Path, what: str) -> bytes:
     try:
         return file.read_bytes()
     except OSError as error:
-        raise CheckpointError("E501", f"no {what} (errno {error.errno})") from None
+        raise CheckpointError(codes.RUN_NOT_FOUND, f"no {what} (errno {error.errno})") from None
 
 
 def _sync_folder(folder: Path) -> None:

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt, Interval, Le
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.params import Vector
 from p2pftl.protocol.interfaces import Bytes, DecodedPayload
@@ -74,9 +75,9 @@ class Int8:
         scales[scales < np.finfo(np.float32).tiny] = 0.0
         with np.errstate(invalid="ignore"):  # the scale shows a value that is not finite
             np.divide(blocks, np.where(scales > 0, scales, np.float32(1))[:, None], out=blocks)
-            codes = np.rint(blocks, out=blocks).clip(-127, 127, out=blocks).astype(np.int8)
+            levels = np.rint(blocks, out=blocks).clip(-127, 127, out=blocks).astype(np.int8)
         return np.concatenate(
-            [_encode_floats(scales, "<f4"), codes.reshape(-1)[: len(vector)].view(np.uint8)]
+            [_encode_floats(scales, "<f4"), levels.reshape(-1)[: len(vector)].view(np.uint8)]
         )
 
     def decode(self, payload: memoryview, size: int) -> DecodedPayload:
@@ -84,7 +85,7 @@ class Int8:
         _check_size(payload, 4 * blocks + size)
         scales = np.frombuffer(payload, "<f4", blocks).astype(np.float32)
         if (scales < 0).any():
-            raise FrameError("E414", "a scale below zero")
+            raise FrameError(codes.INVALID_PAYLOAD, "a scale below zero")
         with np.errstate(invalid="ignore", over="ignore"):
             values = self._split_blocks(np.frombuffer(payload, np.int8, size, 4 * blocks))
             np.multiply(values, scales[:, None], out=values)
@@ -142,7 +143,7 @@ class TopK:
                 f"payload of {payload.nbytes} bytes, expected {4 * count + least} to"
                 f" {4 * count + most}"
             )
-            raise FrameError("E414", problem)
+            raise FrameError(codes.INVALID_PAYLOAD, problem)
         coded = np.frombuffer(payload, np.uint8, position_bytes, 4 * count)
         if position_bytes == bitmap_bytes:
             positions = np.flatnonzero(np.unpackbits(coded))
@@ -150,7 +151,7 @@ class TopK:
             positions = _decode_positions(coded)
         unfinished = 0 < position_bytes < bitmap_bytes and coded[-1] == 255
         if len(positions) != count or (count and positions[-1] >= size) or unfinished:
-            raise FrameError("E414", "positions that do not fit the model")
+            raise FrameError(codes.INVALID_PAYLOAD, "positions that do not fit the model")
         values = np.frombuffer(payload, "<f4", count).astype(np.float32, copy=False)
         return DecodedPayload(values, positions)
 
@@ -207,4 +208,6 @@ def _decode_floats(payload: memoryview, size: int, dtype: str) -> npt.NDArray[np
 
 def _check_size(payload: memoryview, expected: int) -> None:
     if payload.nbytes != expected:
-        raise FrameError("E414", f"payload of {payload.nbytes} bytes, expected {expected}")
+        raise FrameError(
+            codes.INVALID_PAYLOAD, f"payload of {payload.nbytes} bytes, expected {expected}"
+        )

@@ -10,6 +10,7 @@ from typing import Annotated, ClassVar
 
 from annotated_types import Ge
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.rng import make_generator
 
@@ -85,7 +86,9 @@ class OnePeerExponential:
                 " not its neighbour"
             )
             raise ScenarioError(
-                "E128", problem, fix="use topology complete, exponential or one_peer_exponential"
+                codes.CONFLICTING_SETTINGS,
+                problem,
+                fix="use topology complete, exponential or one_peer_exponential",
             )
         return (peer,)
 

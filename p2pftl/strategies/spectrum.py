@@ -16,6 +16,7 @@ from scipy import sparse as sp
 from scipy.sparse import csgraph
 from scipy.sparse import linalg as sla
 
+from p2pftl import codes
 from p2pftl.protocol.interfaces import DeviceStatus, EdgeEnd, Mixing
 
 if TYPE_CHECKING:
@@ -100,7 +101,10 @@ def summarize_graph(graphs: Sequence[Graph], policy: Mixing) -> dict[str, Any]:
     connected = nx.is_connected(union)
     notes = []
     if gap <= MIN_SPECTRAL_GAP:
-        notes.append(f"E208 spectral gap {max(gap, 0.0):.1e}: gossip over this graph never agrees")
+        notes.append(
+            f"{codes.NO_SPECTRAL_GAP} spectral gap {max(gap, 0.0):.1e}: gossip over this graph"
+            " never agrees"
+        )
     return {
         "twins": union.number_of_nodes(),
         "edges": union.number_of_edges(),

@@ -20,6 +20,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812
 from torch import Tensor
 
+from p2pftl import codes
 from p2pftl.data.kernel_table import KernelCurve, find_kernel
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import ScenarioError
@@ -177,7 +178,7 @@ def generate_added_noise(
     """
     if not 0 < factor <= 1:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"dose factor {factor:g} is not in (0, 1]",
             fix="noise can be added to acquired images, not removed",
         )
@@ -385,7 +386,7 @@ def check_scanner_settings(scanner: Scanner) -> None:
     """
     if not TUBE_KV[0] <= scanner.kvp <= TUBE_KV[-1]:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"kvp = {scanner.kvp:g} is outside the range of the spectra",
             fix=f"allowed: {TUBE_KV[0]}..{TUBE_KV[-1]}",
         )
@@ -393,11 +394,11 @@ def check_scanner_settings(scanner: Scanner) -> None:
         value = getattr(scanner, name)
         if not (math.isfinite(value) and value > 0):
             raise ScenarioError(
-                "E118", f"{name} = {value:g}", fix="allowed: a finite number above 0"
+                codes.OUT_OF_RANGE, f"{name} = {value:g}", fix="allowed: a finite number above 0"
             )
     if not math.isfinite(scanner.hu_offset):
         raise ScenarioError(
-            "E118", f"hu_offset = {scanner.hu_offset:g}", fix="allowed: a finite number"
+            codes.OUT_OF_RANGE, f"hu_offset = {scanner.hu_offset:g}", fix="allowed: a finite number"
         )
     find_kernel(scanner.kernel, scanner.kernels)
 

@@ -8,6 +8,7 @@ from typing import Annotated
 
 from annotated_types import Ge, Gt, Interval, Le
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 
 # HU of the ring at 50 mm from the centre, for one channel with a gain error of 0.1 %
@@ -56,15 +57,19 @@ def check_condition(condition: HardwareCondition) -> None:
     values |= {"cupping": condition.cupping, "ring": condition.ring}
     for name, value in values.items():
         if not math.isfinite(value):
-            raise ScenarioError("E118", f"{name} = {value:g}", fix="allowed: a finite number")
+            raise ScenarioError(
+                codes.OUT_OF_RANGE, f"{name} = {value:g}", fix="allowed: a finite number"
+            )
     if not 0 < condition.output <= 2:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"output = {condition.output:g}",
             fix="allowed: above 0, at most 2",
         )
     if condition.ring < 0 or condition.channels < 0:
-        raise ScenarioError("E118", "ring or channels is negative", fix="allowed: 0 or more")
+        raise ScenarioError(
+            codes.OUT_OF_RANGE, "ring or channels is negative", fix="allowed: 0 or more"
+        )
 
 
 def ring_peak(gain_error: float, kernel: str, r_mm: float) -> float:

@@ -26,6 +26,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Interval
 
+from p2pftl import codes
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.split import majority_label
@@ -348,7 +349,9 @@ class StudyArchive:
         if str(name).isdecimal() and (not self.classes or int(name) < len(self.classes)):
             return int(name)
         raise ScenarioError(
-            "E118", f"labels: there is no class {name}", fix=suggest_name(str(name), self.classes)
+            codes.OUT_OF_RANGE,
+            f"labels: there is no class {name}",
+            fix=suggest_name(str(name), self.classes),
         )
 
     def _build_cohort(self, part: str) -> Cohort:
@@ -463,7 +466,7 @@ def reacquire_patient(
         return stored.pixels
     if stored.pixel_mm <= 0:
         raise DataError(
-            "E336",
+            codes.NEEDS_HU_AND_SPACING,
             "studies acquired during the run need a known pixel spacing",
             fix="use phantom data, or DICOM files with PixelSpacing",
         )
@@ -483,7 +486,7 @@ def _compute_dose_factor(scanner: Scanner, usual: Scanner, condition: HardwareCo
     for name in ("kernel", "kvp", "slice_mm"):
         if getattr(scanner, name) != getattr(usual, name):
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 f"{name} of stored images cannot be changed",
                 where="incidents",
                 fix="use data: {use: phantom}, where it can",
@@ -491,7 +494,7 @@ def _compute_dose_factor(scanner: Scanner, usual: Scanner, condition: HardwareCo
     factor = scanner.mas * scanner.dose / (usual.mas * usual.dose) * condition.output
     if factor > 1 + DOSE_TOLERANCE:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"the dose of stored images cannot be raised to {factor:g} times its value",
             where="incidents",
             fix="use a factor of at most 1, or data: {use: phantom}",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Compute, CustomModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
@@ -54,7 +55,7 @@ def inspect_network(
     if strip_extra_layout(layout) != layout:
         names = ", ".join(prefix.removesuffix(".") for prefix in EXTENSION_PREFIXES)
         raise ScenarioError(
-            "E140",
+            codes.USER_CODE_FAILED,
             f"these names of modules are reserved: {names}",
             where=f"model.use = {data.model.backbone}",
             fix="rename it",

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pftl import codes
 from p2pftl.errors import P2pftlError, ScenarioError
 from p2pftl.learning.augmentation import call_augmentation
 from p2pftl.learning.batching import split_into_batches
@@ -81,7 +82,7 @@ def _explain_errors(policy: NetworkPolicy) -> Iterator[None]:
     except Exception as error:
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
         raise ScenarioError(
-            "E140",
+            codes.USER_CODE_FAILED,
             f"its network cannot be built or used: {type(error).__name__} at"
             f" {locate_error(error)}: {text}",
             where=f"task.use = {type(policy).__name__}",
@@ -202,7 +203,7 @@ class NetworkLearner(LocalTask):
         lead = self.policy.metrics.leading
         if lead.key not in scores and (lead.on_validation or split == "test"):
             raise ScenarioError(
-                "E140",
+                codes.USER_CODE_FAILED,
                 f"`score` returns {join_names(scores) or 'nothing'}, but `metrics` has {lead.key}",
                 where=f"task.use = {type(self.policy).__name__}",
                 fix="use the same names",

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Recipe
 from p2pftl.policy_files import MAX_ERROR_LENGTH, OwnFunction
@@ -89,7 +90,7 @@ def _call(function: OwnFunction, key: str, *arguments: object) -> object:
 
 def _make_error(function: OwnFunction, key: str, problem: str, fix: str) -> ScenarioError:
     where = f"fit.{key} = {function.file.stem}:{function.name}"
-    return ScenarioError("E140", problem, where=where, fix=fix)
+    return ScenarioError(codes.USER_CODE_FAILED, problem, where=where, fix=fix)
 
 
 def _describe(value: object) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError, P2pftlError
 from p2pftl.results.record import EVENTS_FILE, read_events
 from p2pftl.results.summary import SUMMARY_FILE
@@ -22,7 +23,7 @@ def export_run(run: Path, tracker: Tracker) -> str:
     for name in (SUMMARY_FILE, SCENARIO_FILE, EVENTS_FILE):
         if not (run / name).is_file():
             fix = "give the folder of a run that has ended or was interrupted"
-            raise CheckpointError("E501", f"no {name} here", where=str(run), fix=fix)
+            raise CheckpointError(codes.RUN_NOT_FOUND, f"no {name} here", where=str(run), fix=fix)
     folder = run / SINKS_FOLDER
     try:
         folder.mkdir(exist_ok=True)
@@ -33,7 +34,7 @@ def export_run(run: Path, tracker: Tracker) -> str:
         raise
     except Exception as error:  # the libraries have many kinds; their texts may hold a password
         raise CheckpointError(
-            "E510",
+            codes.OUTPUT_NOT_WRITABLE,
             f"{tracker.extra} did not take the run ({type(error).__name__})",
             where=str(run),
             fix="check that this folder can be written; for mlflow also that --uri answers, and"

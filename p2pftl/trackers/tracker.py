@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 
 import yaml
 
+from p2pftl import codes
 from p2pftl.errors import UsageError
 from p2pftl.events import Event, RunFinished
 from p2pftl.runner.run_folder import SCENARIO_FILE
@@ -77,7 +78,7 @@ class Tracker(ABC):
         """
         if missing := [module for module in self.modules if find_spec(module) is None]:
             raise UsageError(
-                "E620",
+                codes.CANNOT_USE_MODEL,
                 f"the sink {self.extra} needs the package {missing[0]}, which is not installed",
                 fix=f'pip install "p2pftl[{self.extra}]"',
             )

@@ -14,6 +14,7 @@ from typing import Annotated, Any, ClassVar, TypeVar
 
 from annotated_types import Ge, Gt, Interval, Len
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.world.incidents import (
     DeviceFault,
@@ -55,7 +56,7 @@ class DeviceIncident:
         """
         if self.at is None and self.day is None:
             raise ScenarioError(
-                "E110",
+                codes.WRONG_TYPE,
                 f"{self.kind} has no time",
                 fix="give `at`, virtual seconds, or `day`, device days",
             )
@@ -64,13 +65,13 @@ class DeviceIncident:
         uses_days = self.day is not None or until_day is not None
         if uses_seconds and uses_days:
             raise ScenarioError(
-                "E128",
+                codes.CONFLICTING_SETTINGS,
                 f"{self.kind} has times in seconds and in device days",
                 fix="use `at` and `until`, or `day` and `until_day`",
             )
         if self.day is not None and until_day is not None and until_day <= self.day:
             raise ScenarioError(
-                "E121",
+                codes.INVALID_INCIDENT_TIME,
                 f"{self.kind} ends on day {until_day:g}, not after day {self.day:g}",
                 fix="until_day must be later",
             )
@@ -235,7 +236,9 @@ class RingArtefact(LastingDeviceIncident):
         super().__post_init__()
         if (self.hu > 0) == (self.eps > 0):
             raise ScenarioError(
-                "E128", "ring needs either hu or eps above 0", fix="give one of them"
+                codes.CONFLICTING_SETTINGS,
+                "ring needs either hu or eps above 0",
+                fix="give one of them",
             )
 
     def describe_event(self) -> str:
@@ -473,7 +476,7 @@ class CaseMixShift(LastingDeviceIncident):
         super().__post_init__()
         if sum(self.labels.values()) > 1 + 1e-9:
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 "case_mix_shift: the fractions of the classes sum to more than 1",
                 fix="make them sum to at most 1",
             )

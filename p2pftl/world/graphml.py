@@ -15,6 +15,7 @@ from xml.parsers import expat
 
 import networkx as nx
 
+from p2pftl import codes
 from p2pftl.errors import TopologyError, suggest_name
 from p2pftl.world.links import MAX_DELAY, LinkOverride
 from p2pftl.world.topology import (
@@ -91,9 +92,11 @@ def _read_limited(path: str) -> bytes:
     file_path = Path(path)
     try:
         if file_path.is_dir():
-            raise TopologyError("E211", "is a folder, a GraphML file is needed", where=path)
+            raise TopologyError(
+                codes.INVALID_GRAPHML, "is a folder, a GraphML file is needed", where=path
+            )
         if file_path.exists() and not file_path.is_file():
-            raise TopologyError("E211", "is not a regular file", where=path)
+            raise TopologyError(codes.INVALID_GRAPHML, "is not a regular file", where=path)
         with file_path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
     except (OSError, ValueError) as error:
@@ -101,10 +104,15 @@ def _read_limited(path: str) -> bytes:
         if similar := difflib.get_close_matches(file_path.name, _list_siblings(file_path), n=1):
             fix = f"did you mean {file_path.with_name(similar[0])}?"
         raise TopologyError(
-            "E211", "no such topology file, or it cannot be opened", where=path, fix=fix
+            codes.INVALID_GRAPHML,
+            "no such topology file, or it cannot be opened",
+            where=path,
+            fix=fix,
         ) from error
     if len(data) > MAX_FILE_BYTES:
-        raise TopologyError("E211", f"is larger than {MAX_FILE_BYTES // 1_000_000} MB", where=path)
+        raise TopologyError(
+            codes.INVALID_GRAPHML, f"is larger than {MAX_FILE_BYTES // 1_000_000} MB", where=path
+        )
     return data
 
 
@@ -136,7 +144,7 @@ class _GraphmlScan:
 
         def doctype(*_: object) -> None:
             raise TopologyError(
-                "E211",
+                codes.INVALID_GRAPHML,
                 "a DOCTYPE or entity is not allowed",
                 where=f"{path}:{parser.CurrentLineNumber}",
                 fix="remove it",
@@ -151,7 +159,10 @@ class _GraphmlScan:
         except (expat.ExpatError, ValueError, LookupError) as error:
             where = f"{path}:{error.lineno}" if isinstance(error, expat.ExpatError) else path
             raise TopologyError(
-                "E211", "is not well-formed XML", where=where, fix="save it as GraphML again"
+                codes.INVALID_GRAPHML,
+                "is not well-formed XML",
+                where=where,
+                fix="save it as GraphML again",
             ) from error
         return scan
 
@@ -179,19 +190,21 @@ class _GraphmlScan:
         """
         if self.graph_count != 1:
             raise TopologyError(
-                "E211", f"holds {self.graph_count} graphs, exactly one is needed", where=path
+                codes.INVALID_GRAPHML,
+                f"holds {self.graph_count} graphs, exactly one is needed",
+                where=path,
             )
         if not self.node_lines:
-            raise TopologyError("E211", "holds no node", where=path)
+            raise TopologyError(codes.INVALID_GRAPHML, "holds no node", where=path)
         for name, line in self.duplicate_nodes:
             raise TopologyError(
-                "E211", f"node id {name[:64]!a} occurs twice", where=f"{path}:{line}"
+                codes.INVALID_GRAPHML, f"node id {name[:64]!a} occurs twice", where=f"{path}:{line}"
             )
         for name, kind, line in self.types:
             if kind not in _TYPES:
                 fix = "allowed: " + ", ".join(_TYPES)
                 raise TopologyError(
-                    "E212",
+                    codes.INVALID_GRAPH_ATTRIBUTE,
                     f"attribute {name[:64]!a} has the unknown type {kind[:64]!a}",
                     where=f"{path}:{line}",
                     fix=fix,
@@ -201,14 +214,14 @@ class _GraphmlScan:
                 if end not in self.node_lines:
                     fix = suggest_name(end[:64], list(self.node_lines)[:50])
                     raise TopologyError(
-                        "E201",
+                        codes.UNKNOWN_NODE,
                         f"edge to unknown twin {end[:64]!a}",
                         where=f"{path}:{line}",
                         fix=fix,
                     )
             if source == target:
                 raise TopologyError(
-                    "E202",
+                    codes.SELF_LOOP,
                     f"edge from {source[:64]!a} to itself",
                     where=f"{path}:{line}",
                     fix="remove it",
@@ -222,7 +235,8 @@ class _GraphmlScan:
             pair = self._pair(source, target)
             if pair in seen:
                 notes.append(
-                    f"E203 {path}:{line}: edge {source} - {target} is drawn twice (line"
+                    f"{codes.DUPLICATE_EDGE} {path}:{line}: edge {source} - {target} is drawn twice"
+                    " (line"
                     f" {seen[pair]}), the last one counts"
                 )
             seen[pair] = line
@@ -259,7 +273,10 @@ def _parse_graphml(data: bytes, path: str) -> nx.Graph[Any]:
     ) as error:
         fix = "plain nodes and edges only; attribute values must fit their types"
         raise TopologyError(
-            "E212", "a value or a construct of this GraphML is not understood", where=path, fix=fix
+            codes.INVALID_GRAPH_ATTRIBUTE,
+            "a value or a construct of this GraphML is not understood",
+            where=path,
+            fix=fix,
         ) from error
     if isinstance(drawn, nx.MultiDiGraph):
         return nx.DiGraph(drawn)
@@ -303,21 +320,26 @@ def _note_misspelt_attributes(names: Iterable[str], known: set[str]) -> Iterable
     for name in names:
         hint = suggest_name(name, known)
         if hint.startswith("did you mean"):
-            yield f"E212 edge attribute {name[:64]!a} is not used; {hint}"
+            yield (
+                f"{codes.INVALID_GRAPH_ATTRIBUTE} edge attribute {name[:64]!a} is not used; {hint}"
+            )
 
 
 def _check_link_value(key: str, value: object, where: str) -> float:
     low, high, meaning = _RANGES[key]
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise TopologyError(
-            "E212",
+            codes.INVALID_GRAPH_ATTRIBUTE,
             f"{key} is a {type(value).__name__}, a number is needed",
             where=where,
             fix='use attr.type="double"',
         )
     if not low <= value <= high:
         raise TopologyError(
-            "E212", f"{key} = {value:g} is out of range", where=where, fix=f"{key} is {meaning}"
+            codes.INVALID_GRAPH_ATTRIBUTE,
+            f"{key} = {value:g} is out of range",
+            where=where,
+            fix=f"{key} is {meaning}",
         )
     return float(value)
 

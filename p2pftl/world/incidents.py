@@ -14,6 +14,7 @@ from typing import Annotated, Any, ClassVar, Protocol
 
 from annotated_types import Ge, Gt, Interval, Le
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.rng import make_generator
 
@@ -183,7 +184,7 @@ class Absences:
         """
         if (self.until - self.at) / self.length > MAX_DRAWS:
             raise ScenarioError(
-                "E121",
+                codes.INVALID_INCIDENT_TIME,
                 f"absences: other twins are drawn more than {MAX_DRAWS} times",
                 fix="make length longer",
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.world.incidents import (
     Crash,
@@ -43,7 +44,7 @@ def check_incidents(incidents: Sequence[Incident], topology: Topology, *, cloud:
         for name in incident.participants():
             if name not in known:
                 raise ScenarioError(
-                    "E120",
+                    codes.UNKNOWN_TWIN,
                     f"{incident.kind} names unknown twin {name[:64]!a}",
                     where=where,
                     fix=suggest_name(name, names),
@@ -52,7 +53,9 @@ def check_incidents(incidents: Sequence[Incident], topology: Topology, *, cloud:
         if until is not None and until <= incident.time_span()[0]:
             start, _ = incident.time_span()
             problem = f"{incident.kind} ends at {until:g} s, not after its beginning at {start:g} s"
-            raise ScenarioError("E121", problem, where=where, fix="until must be later than at")
+            raise ScenarioError(
+                codes.INVALID_INCIDENT_TIME, problem, where=where, fix="until must be later than at"
+            )
         _check_kind(incident, topology, where)
     _check_departures(incidents, topology)
 
@@ -64,7 +67,7 @@ def _check_kind(incident: Incident, topology: Topology, where: str) -> None:
         first, second = incident.link
         if first == second:
             raise ScenarioError(
-                "E120",
+                codes.UNKNOWN_TWIN,
                 f"{incident.kind} names {first} twice",
                 where=where,
                 fix="a link has two ends",
@@ -72,7 +75,7 @@ def _check_kind(incident: Incident, topology: Topology, where: str) -> None:
         possible = () if CLOUD in incident.link else topology.possible_neighbours(first)
         if CLOUD not in incident.link and second not in possible:
             raise ScenarioError(
-                "E120",
+                codes.UNKNOWN_TWIN,
                 f"{incident.kind} names {first} - {second}, which is no link",
                 where=where,
                 fix=f"{first} has links to " + (", ".join(possible[:12]) or "no twin"),
@@ -81,7 +84,7 @@ def _check_kind(incident: Incident, topology: Topology, where: str) -> None:
         isinstance(incident, SlowScanner) or _affects_scanner(incident)
     ):
         raise ScenarioError(
-            "E120",
+            codes.UNKNOWN_TWIN,
             f"{incident.kind} names the cloud, which has no scanner",
             where=where,
             fix="name a twin",
@@ -97,17 +100,19 @@ def _check_groups(partition: Partition, topology: Topology, where: str) -> None:
     twice = sorted({name for name in named if named.count(name) > 1})
     if twice:
         problem = "partition groups overlap: " + ", ".join(twice)
-        raise ScenarioError("E123", problem, where=where, fix="put each twin into one group only")
+        raise ScenarioError(
+            codes.INVALID_PARTITION, problem, where=where, fix="put each twin into one group only"
+        )
     if not partition.groups or not all(partition.groups):
         raise ScenarioError(
-            "E123",
+            codes.INVALID_PARTITION,
             "partition has an empty group",
             where=where,
             fix="name at least one twin per group",
         )
     if len(partition.groups) == 1 and not set(topology.names) - set(named):
         raise ScenarioError(
-            "E123",
+            codes.INVALID_PARTITION,
             "partition has one group that holds every twin",
             where=where,
             fix="name only one side of the split",
@@ -133,7 +138,7 @@ def _check_departures(incidents: Sequence[Incident], topology: Topology) -> None
         if isinstance(incident, Join | Leave):
             if (incident.kind, name) in seen:
                 raise ScenarioError(
-                    "E128",
+                    codes.CONFLICTING_SETTINGS,
                     f"{name} has two {incident.kind} incidents",
                     where=where,
                     fix="use outage for a temporary absence",
@@ -145,12 +150,15 @@ def _check_departures(incidents: Sequence[Incident], topology: Topology) -> None
                 f"{incident.kind} of {name} at {start:g} s, but it has gone for good at {last:g} s"
             )
             raise ScenarioError(
-                "E121", problem, where=where, fix="give the earlier outage an `until`"
+                codes.INVALID_INCIDENT_TIME,
+                problem,
+                where=where,
+                fix="give the earlier outage an `until`",
             )
     if topology.names and all(name in gone for name in topology.names):
         last = max(gone[name] for name in topology.names)
         raise ScenarioError(
-            "E122",
+            codes.NO_TWIN_LEFT,
             f"no twin is left from {last:g} s on",
             where="incidents",
             fix="let at least one twin stay",

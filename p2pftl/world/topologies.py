@@ -14,6 +14,7 @@ from typing import Annotated, Any
 import networkx as nx
 from annotated_types import Ge, Interval
 
+from p2pftl import codes
 from p2pftl.errors import TopologyError
 from p2pftl.rng import derive_seed
 from p2pftl.world import graphml
@@ -152,7 +153,7 @@ class Torus:
         )
         if min(self.rows, self.columns) < 3:
             raise TopologyError(
-                "E205",
+                codes.IMPOSSIBLE_GRAPH,
                 f"torus of {self.rows} x {self.columns}: both must be at least 3",
                 fix="use grid or ring",
             )
@@ -181,7 +182,9 @@ class Tree:
     def build(self, seed: int) -> Topology:
         order = resolve_twin_names(self.twins, self.names)
         if self.branching < 1:
-            raise TopologyError("E205", f"tree: branching = {self.branching}, at least 1 is needed")
+            raise TopologyError(
+                codes.IMPOSSIBLE_GRAPH, f"tree: branching = {self.branching}, at least 1 is needed"
+            )
         return build_static_topology(
             "tree", order, nx.full_rary_tree(self.branching, len(order)).edges
         )
@@ -238,7 +241,7 @@ class SmallWorld:
         n = len(order)
         if self.k < 2 or self.k % 2 or self.k >= n:
             raise TopologyError(
-                "E205",
+                codes.IMPOSSIBLE_GRAPH,
                 f"small_world: k = {self.k} for {n} twins",
                 fix="k must be even, at least 2 and less than the number of twins",
             )
@@ -301,7 +304,7 @@ class ScaleFree:
         order = resolve_twin_names(self.twins, self.names)
         if not 1 <= self.m < max(2, len(order)):
             raise TopologyError(
-                "E205",
+                codes.IMPOSSIBLE_GRAPH,
                 f"scale_free: m = {self.m} for {len(order)} twins",
                 fix="m must be at least 1 and less than the number of twins",
             )
@@ -364,7 +367,9 @@ class Clusters:
         if not 1 <= self.bridges <= self.hospitals:
             fix = "bridges must be at least 1 and at most the number of hospitals in a region"
             raise TopologyError(
-                "E205", f"clusters: {self.bridges} bridges for {self.hospitals} hospitals", fix=fix
+                codes.IMPOSSIBLE_GRAPH,
+                f"clusters: {self.bridges} bridges for {self.hospitals} hospitals",
+                fix=fix,
             )
         size = self.hospitals
         check_graph_size(len(order), self.clusters * size * (size - 1) / 2)
@@ -512,7 +517,9 @@ def _draw_connected(
         if nx.is_connected(graph):
             return build_static_topology(kind, order, graph.edges)
     raise TopologyError(
-        "E204", f"{kind}: none of {MAX_DRAWS} draws with {len(order)} twins was connected", fix=fix
+        codes.DISCONNECTED_GRAPH,
+        f"{kind}: none of {MAX_DRAWS} draws with {len(order)} twins was connected",
+        fix=fix,
     )
 
 
@@ -525,12 +532,16 @@ def _check_regular(kind: str, field: str, degree: int, twins: int) -> None:
     lone = twins == 1 and degree == 0
     if not lone and (not 1 <= degree < twins or degree * twins % 2):
         fix = f"{field} must be at least 1, less than the number of twins, and {field} x twins even"
-        raise TopologyError("E205", f"{kind}: {field} = {degree} for {twins} twins", fix=fix)
+        raise TopologyError(
+            codes.IMPOSSIBLE_GRAPH, f"{kind}: {field} = {degree} for {twins} twins", fix=fix
+        )
 
 
 def _check_probability(kind: str, p: float) -> None:
     if not 0 <= p <= 1:
-        raise TopologyError("E205", f"{kind}: p = {p:g}, a probability lies in [0, 1]")
+        raise TopologyError(
+            codes.IMPOSSIBLE_GRAPH, f"{kind}: p = {p:g}, a probability lies in [0, 1]"
+        )
 
 
 def _ceil_log2(n: int) -> int:

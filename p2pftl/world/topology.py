@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeAlias
 
 import networkx as nx
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError, TopologyError
 from p2pftl.world.links import LinkOverride
 
@@ -266,7 +267,11 @@ def build_static_topology(
 
 def note_single_twin(names: Sequence[str]) -> tuple[str, ...]:
     """Return a warning if there is only one twin."""
-    return ("E206 one twin only: it learns alone, nothing is exchanged",) if len(names) == 1 else ()
+    return (
+        (f"{codes.SINGLE_TWIN} one twin only: it learns alone, nothing is exchanged",)
+        if len(names) == 1
+        else ()
+    )
 
 
 def resolve_twin_names(
@@ -285,19 +290,21 @@ def resolve_twin_names(
     """
     if twins is None and not names:
         raise ScenarioError(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             f"topology: neither {count_field} nor names are given",
             fix=f"add {count_field}: 8, or names: [...]",
         )
     count = len(names) if twins is None else twins
     if names and count != len(names):
         raise ScenarioError(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             f"topology: {count_field} gives {count} twins but there are {len(names)} names",
             fix="give one of the two",
         )
     if count < 1:
-        raise TopologyError("E205", f"topology: {count_field} = {count}, at least 1 is needed")
+        raise TopologyError(
+            codes.IMPOSSIBLE_GRAPH, f"topology: {count_field} = {count}, at least 1 is needed"
+        )
     check_graph_size(count, 0)
     if not names:
         width = max(2, len(str(count)))
@@ -309,10 +316,12 @@ def resolve_twin_names(
 def check_graph_size(twins: int, edges: float) -> None:
     """Raise TopologyError E209 if a graph would be too large; called before it is built."""
     if twins > MAX_TWINS:
-        raise TopologyError("E209", f"topology: {twins} twins, at most {MAX_TWINS} are allowed")
+        raise TopologyError(
+            codes.GRAPH_TOO_LARGE, f"topology: {twins} twins, at most {MAX_TWINS} are allowed"
+        )
     if edges > MAX_EDGES:
         raise TopologyError(
-            "E209",
+            codes.GRAPH_TOO_LARGE,
             f"topology: about {edges:.0f} edges, at most {MAX_EDGES} are allowed",
             fix="use a sparser graph",
         )
@@ -329,12 +338,12 @@ def check_names(names: Iterable[str], *, where: str = "") -> None:
         if not _NAME.fullmatch(name):
             fix = "use letters, digits, '.', '_' and '-', up to 64, the first a letter or digit"
             raise ScenarioError(
-                "E125", f"twin name {name[:80]!a} is not allowed", where=where, fix=fix
+                codes.INVALID_NAME, f"twin name {name[:80]!a} is not allowed", where=where, fix=fix
             )
         folded = name.casefold()
         if folded == CLOUD:
             raise ScenarioError(
-                "E125",
+                codes.INVALID_NAME,
                 f"twin name {name} is reserved for the coordinator",
                 where=where,
                 fix="choose another name",
@@ -342,13 +351,13 @@ def check_names(names: Iterable[str], *, where: str = "") -> None:
         if folded in seen:
             if seen[folded] == name:
                 raise ScenarioError(
-                    "E124",
+                    codes.DUPLICATE_NAME,
                     f"twin name {name} occurs twice",
                     where=where,
                     fix="names must be unique",
                 )
             raise ScenarioError(
-                "E125",
+                codes.INVALID_NAME,
                 f"twin names {seen[folded]} and {name} differ in case only",
                 where=where,
                 fix="choose another name",
@@ -377,5 +386,8 @@ def check_connected(graph: Graph, *, where: str = "", fix: str = "") -> None:
         rest = f" | and {len(parts) - 4} more parts" if len(parts) > 4 else ""
         how = "disconnected along its arrows" if directed else "disconnected"
         raise TopologyError(
-            "E204", f"the graph is {how}, {len(parts)} parts: {shown}{rest}", where=where, fix=fix
+            codes.DISCONNECTED_GRAPH,
+            f"the graph is {how}, {len(parts)} parts: {shown}{rest}",
+            where=where,
+            fix=fix,
         )

@@ -4,7 +4,6 @@ complete, their links lead somewhere.
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import dataclasses
 import importlib
@@ -27,7 +26,7 @@ import yaml
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from p2pftl import registry
+from p2pftl import codes, registry
 from p2pftl.cli.main import app
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.events import EVENT_TYPES, Event
@@ -551,30 +550,11 @@ def test_scenario_page_lists_every_policy_with_its_keys_and_defaults(title: str)
 
 
 @cache
+@cache
 def raised_codes() -> set[str]:
-    """Codes in the text constants of the source; docstrings do not raise."""
-    found: set[str] = set()
-    for file in (ROOT / "p2pftl").rglob("*.py"):
-        tree = ast.parse(file.read_text())
-        owners = [
-            node
-            for node in ast.walk(tree)
-            if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef)
-        ]
-        docs = {
-            id(node.body[0].value)
-            for node in owners
-            if node.body and isinstance(node.body[0], ast.Expr)
-        }
-        texts = [
-            node.value
-            for node in ast.walk(tree)
-            if isinstance(node, ast.Constant)
-            and isinstance(node.value, str)
-            and id(node) not in docs
-        ]
-        found |= {code for text in texts for code in re.findall(r"\b[EI]\d{3}\b", text)}
-    return found
+    """Return the codes whose constants the source uses."""
+    source = "".join(file.read_text() for file in (ROOT / "p2pftl").rglob("*.py"))
+    return {getattr(codes, name) for name in re.findall(r"\bcodes\.([A-Z_]+)\b(?!\.)", source)}
 
 
 def test_error_page_has_every_code_of_the_source_and_no_other() -> None:

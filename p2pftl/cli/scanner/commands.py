@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from p2pftl import codes
 from p2pftl.cli.scanner import monitor as twin_monitor
 from p2pftl.cli.scanner.phantom_tables import print_phantom_checks, print_unused_limits
 from p2pftl.errors import DataError, ScenarioError, UsageError, suggest_name
@@ -24,11 +25,11 @@ if TYPE_CHECKING:
     from p2pftl.scanner.simulator.whatif import WhatIfPrediction
 
 _UNMEASURED_REASONS = {
-    "E310": "not DICOM",
-    "E311": "header cut short or damaged",
-    "E312": "pixels cut short or damaged",
-    "E319": "another kind of file, such as a scout or a dose report",
-    "E338": "no round phantom of at least 120 mm",
+    codes.NOT_DICOM: "not DICOM",
+    codes.MALFORMED_HEADER: "header cut short or damaged",
+    codes.DAMAGED_PIXEL_DATA: "pixels cut short or damaged",
+    codes.NOT_A_CT_SLICE: "another kind of file, such as a scout or a dose report",
+    codes.UNKNOWN_PHANTOM: "no round phantom of at least 120 mm",
 }
 PHANTOM_FAILED = 1  # exit code
 DEFAULT_HISTORY_KINDS = (
@@ -194,7 +195,7 @@ def history(
     unknown = [name for name in kind or () if name not in FACT_HANDLERS]
     if unknown:
         fix = suggest_name(unknown[0], FACT_HANDLERS)
-        raise UsageError("E613", f"no such kind of entry: {unknown[0]}", fix=fix)
+        raise UsageError(codes.INVALID_OPTIONS, f"no such kind of entry: {unknown[0]}", fix=fix)
     log = text_view.load_twin_log(place, name)
     kinds = () if everything else tuple(kind or DEFAULT_HISTORY_KINDS)
     calendar = text_view.LogCalendar.from_log(log, _get_device_day(place))
@@ -251,7 +252,9 @@ def page(
 ) -> int:
     """Write a web page for each scanner, an overview, and CSV of phantoms, doses and incidents."""
     if out is None and place.is_file():
-        raise UsageError("E613", "the page of one log has no folder", fix="give --out DIR")
+        raise UsageError(
+            codes.INVALID_OPTIONS, "the page of one log has no folder", fix="give --out DIR"
+        )
     names, run = _list_twin_names(place, None), _find_run_folder(place)
     print_text(f"page: {twin_monitor.write_pages(place, names, run, out, days)}")
     return 0
@@ -275,7 +278,7 @@ def verify(
 
     names = _list_twin_names(place, name)
     if head and len(names) > 1:
-        raise UsageError("E613", "--head belongs to one twin", fix="give its NAME")
+        raise UsageError(codes.INVALID_OPTIONS, "--head belongs to one twin", fix="give its NAME")
     for twin in names:
         print_text(text_view.verify_device_log(place, twin, expected=head.lower()))
     return 0
@@ -326,7 +329,7 @@ def whatif(
     """
     if dose == 1 and {kernel, slice_mm, kvp, pitch, modulation} == {None}:
         fix = "give --dose, --kernel, --slice, --kvp, --pitch or --modulation"
-        raise UsageError("E613", "no change of the protocol", fix=fix)
+        raise UsageError(codes.INVALID_OPTIONS, "no change of the protocol", fix=fix)
     from p2pftl.scanner.simulator.whatif import (
         WhatIfQuestion,
         predict_from_state,
@@ -417,7 +420,7 @@ def qa(
         _require_path(place, "give files, or the folder that holds them")
     if (patients and limits) or (scanner and not limits):
         problem = "--limits are for phantoms" if limits else "--scanner names an entry of --limits"
-        raise UsageError("E613", problem, fix="leave it out")
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave it out")
     if patients:
         return _check_patient_images(places)
     policy = _load_limits(limits)
@@ -562,7 +565,7 @@ def receive(
         printable = ae_title.isascii() and ae_title.isprintable() and "\\" not in ae_title
         if not ae_title.strip() or len(ae_title) > 16 or not printable:
             raise UsageError(
-                "E613",
+                codes.INVALID_OPTIONS,
                 f"{ae_title!r} is not an application entity title",
                 fix="allowed: 1 to 16 ASCII characters without backslash",
             )
@@ -689,13 +692,16 @@ def _find_run_folder(place: Path) -> Path | None:
 
 def _require_path(place: Path, fix: str) -> None:
     if not place.exists():
-        raise DataError("E301", "no such file or folder", where=place.name, fix=fix)
+        raise DataError(codes.DATA_NOT_FOUND, "no such file or folder", where=place.name, fix=fix)
 
 
 def _refuse_file(out: Path) -> None:
     if out.is_file():
         raise UsageError(
-            "E510", "is a file, not a folder", where=out.name, fix="choose another --out"
+            codes.OUTPUT_NOT_WRITABLE,
+            "is a file, not a folder",
+            where=out.name,
+            fix="choose another --out",
         )
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean, median
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.compare.analysis.predictions import Floats
 from p2pftl.compare.analysis.reference_gap import (
     LossRatio,
@@ -490,7 +491,7 @@ def parse_target(text: str | None, measured: MetricSet) -> tuple[str, float | No
     name, equals, value = (text or measured.leading.key).partition("=")
     if name not in measured:
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             f"--target {text}: there is no metric {name}",
             fix=suggest_name(name, measured.keys),
         )
@@ -503,7 +504,7 @@ def parse_target(text: str | None, measured: MetricSet) -> tuple[str, float | No
     is_share = measured[name].is_share
     if not math.isfinite(number) or (is_share and not 0 <= number <= 1):
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             f"--target {text}: the value must be a number" + (" in [0, 1]" if is_share else ""),
             fix=f"for example --target {name}=0.9",
         )

@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pftl import codes
 from p2pftl.compare.analysis.table import ComparisonResults
 from p2pftl.compare.output import chart_data, grids
 from p2pftl.compare.output.charts import COLOUR_COUNT, ROUND_AXIS, CurvePlot, is_logarithmic
@@ -174,7 +175,7 @@ def list_comparison_figures(folder: Path) -> dict[str, Figure]:
         return collect_figures(groups)
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise CheckpointError(
-            "E501",
+            codes.RUN_NOT_FOUND,
             "the numbers of the comparison's charts are missing or damaged",
             where=str(folder / CHARTS_FILE),
             fix="run the command of the comparison again; its finished runs are kept",

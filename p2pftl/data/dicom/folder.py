@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.data.archives import explain_other_file, list_unfolded_files, open_file, stamp_file
 from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
 from p2pftl.data.dicom.pixels import read_hounsfield
@@ -25,10 +26,12 @@ from p2pftl.data.patients import hash_pixels, is_distinctive
 from p2pftl.errors import DataError
 
 SUFFIXES = frozenset({".dcm", ".dicom", ".ima"})
-_NOT_DICOM = Reason("E310", "left out: not DICOM")
-_NOT_IN_TABLE = Reason("E333", "left out: no line of the table names them")
-_BURNT_IN = Reason("E326", "are derived and may have text burnt in: look at them")
-_UNSPECIFIED = Reason("E320", "are taken for HU, as assume_hu says; their header names no unit")
+_NOT_DICOM = Reason(codes.NOT_DICOM, "left out: not DICOM")
+_NOT_IN_TABLE = Reason(codes.INVALID_LABEL, "left out: no line of the table names them")
+_BURNT_IN = Reason(codes.BURNED_IN_TEXT, "are derived and may have text burnt in: look at them")
+_UNSPECIFIED = Reason(
+    codes.NOT_HOUNSFIELD, "are taken for HU, as assume_hu says; their header names no unit"
+)
 
 
 @dataclass(frozen=True)
@@ -150,7 +153,9 @@ class FolderReader:
         for row in manifest.rows:
             if row.id not in present and self.broken == "refuse":
                 fix = "has a spreadsheet dropped zeros? Else remove the line, or set broken: skip"
-                raise DataError("E334", "no CT slice has this id", where=row.where, fix=fix)
+                raise DataError(
+                    codes.INVALID_MANIFEST, "no CT slice has this id", where=row.where, fix=fix
+                )
         self.slice_omissions += [_NOT_IN_TABLE for key in ids if key not in rows]
         return [
             replace(s, row=rows[key]) for s, key in zip(slices, ids, strict=True) if key in rows
@@ -197,7 +202,7 @@ class FolderReader:
             raise make_not_a_slice_error("images of phantoms", where)
         if not self.assume_hu and any(header.unit_unspecified for header in headers):
             raise DataError(
-                "E320",
+                codes.NOT_HOUNSFIELD,
                 "RescaleType (0028,1054) is not HU, but unspecified",
                 where=where,
                 fix="if you know that the values are HU, set assume_hu: true; else broken: skip",
@@ -212,7 +217,7 @@ def claims_to_be_dicom(path: Path) -> bool:
         with open_file(path, "", 2**31) as file:
             return begins_like_dicom(file.read(PREAMBLE_BYTES))
     except DataError as error:
-        return error.code != "E315"
+        return error.code != codes.INVALID_IMAGE_SIZE
 
 
 def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:
@@ -224,7 +229,7 @@ def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:
 
 
 def _make_no_file_error(where: str, fix: str) -> DataError:
-    return DataError("E301", "no DICOM file in this folder", where=where, fix=fix)
+    return DataError(codes.DATA_NOT_FOUND, "no DICOM file in this folder", where=where, fix=fix)
 
 
 def _explain_header(header: SliceHeader) -> tuple[Reason, ...]:

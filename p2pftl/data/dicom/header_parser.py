@@ -11,6 +11,7 @@ import re
 from dataclasses import dataclass
 from typing import NoReturn
 
+from p2pftl import codes
 from p2pftl.data.dicom.functional_groups import Elements
 from p2pftl.data.dicom.kernels import parse_kernel, parse_vendor
 from p2pftl.data.dicom.pixels import UNCOMPRESSED_SYNTAXES
@@ -42,7 +43,9 @@ _OTHER_QUANTITIES = frozenset(
 # GE's workstations write Houndsfield.
 _HU = re.compile(r"|HU|HOUND?S?FIELD(UNITS?)?(HU)?|CT(NUMBER|VALUE)S?")
 _UNSPECIFIED = ("US", "UNSPECIFIED")
-_TRAILING_BYTES = Reason("E317", "have bytes after their pixels, which are ignored")
+_TRAILING_BYTES = Reason(
+    codes.FRAME_COUNT_MISMATCH, "have bytes after their pixels, which are ignored"
+)
 
 TAGS = {
     "image type": 0x00080008,
@@ -138,7 +141,9 @@ class HeaderParser:
         self.check_ct_slice()
         if pixels is None:
             self._refuse(
-                "E314", "there is no PixelData (7FE0,0010)", "remove it or set broken: skip"
+                codes.NO_PIXEL_DATA,
+                "there is no PixelData (7FE0,0010)",
+                "remove it or set broken: skip",
             )
         rows, columns = self._parse_size(frames)
         stored, signed = self._parse_bits()
@@ -223,17 +228,18 @@ class HeaderParser:
         rows, columns = self._integer("rows"), self._integer("columns")
         if rows is None or columns is None:
             self._refuse(
-                "E315", f"Rows or Columns (0028,0010/0011) is missing; allowed: 16..{SIDE_CAP}"
+                codes.INVALID_IMAGE_SIZE,
+                f"Rows or Columns (0028,0010/0011) is missing; allowed: 16..{SIDE_CAP}",
             )
         if not (16 <= rows <= SIDE_CAP and 16 <= columns <= SIDE_CAP):
             self._refuse(
-                "E315",
+                codes.INVALID_IMAGE_SIZE,
                 f"Rows x Columns (0028,0010/0011) is {rows} x {columns}; allowed: 16..{SIDE_CAP}"
                 " each",
             )
         if (self._numbers("frames", 1) if self._text("frames") else (1,)) != (frames,):
             self._refuse(
-                "E317",
+                codes.FRAME_COUNT_MISMATCH,
                 "NumberOfFrames (0028,0008) is not the number of slices that the header describes",
                 "export it again, as enhanced CT or with one file per slice",
             )
@@ -242,7 +248,7 @@ class HeaderParser:
             "MONOCHROME2",
         ):
             self._refuse(
-                "E318",
+                codes.NOT_MONOCHROME,
                 "pixels are not one grey value (0028,0002/0004); allowed: MONOCHROME1, MONOCHROME2",
             )
         return rows, columns
@@ -260,7 +266,7 @@ class HeaderParser:
             or signed not in (0, 1)
         ):
             self._refuse(
-                "E316",
+                codes.UNSUPPORTED_BIT_LAYOUT,
                 "bit layout (0028,0100..0103) is not that of CT; allowed: 16 allocated, 8..16"
                 " stored, lowest bits first",
             )
@@ -270,13 +276,13 @@ class HeaderParser:
         """Return (slope, intercept) from stored values to HU."""
         if not self._text("slope") or not self._text("intercept"):
             self._refuse(
-                "E320",
+                codes.NOT_HOUNSFIELD,
                 "RescaleSlope or RescaleIntercept (0028,1053/1052) is missing, so HU are unknown",
             )
         is_other_unit = not _HU.fullmatch(self._unit()) and self._unit() not in _UNSPECIFIED
         if is_other_unit or self._image_type() & _OTHER_QUANTITIES:
             self._refuse(
-                "E320",
+                codes.NOT_HOUNSFIELD,
                 "RescaleType (0028,1054) is not HU, or the image is a map of multi-energy CT",
                 "use the original CT series, or set broken: skip",
             )
@@ -288,7 +294,7 @@ class HeaderParser:
             or abs(intercept[0]) > 1e5
         ):
             self._refuse(
-                "E321",
+                codes.INVALID_RESCALE,
                 "RescaleSlope or RescaleIntercept (0028,1053/1052) is not a usable number; usual: 1"
                 " and -1024",
             )
@@ -299,7 +305,7 @@ class HeaderParser:
         burned_in = self._text("burned in")
         if burned_in == "YES":
             self._refuse(
-                "E326",
+                codes.BURNED_IN_TEXT,
                 "BurnedInAnnotation (0028,0301) is YES: text in the pixels can identify",
                 "remove it or set broken: skip",
             )
@@ -323,28 +329,31 @@ class HeaderParser:
         """
         if not pixels.is_integer:
             self._refuse(
-                "E316", "pixels are floating point (7FE0,0008/0009); allowed: 16-bit integers"
+                codes.UNSUPPORTED_BIT_LAYOUT,
+                "pixels are floating point (7FE0,0008/0009); allowed: 16-bit integers",
             )
         encapsulated = pixels.length == 0xFFFFFFFF
         if encapsulated != (pixels.syntax not in UNCOMPRESSED_SYNTAXES):
             self._refuse(
-                "E311", "PixelData does not match the transfer syntax", "export the file again"
+                codes.MALFORMED_HEADER,
+                "PixelData does not match the transfer syntax",
+                "export the file again",
             )
         needed = per_slice * frames
         if encapsulated:
             if pixels.remaining > 2 * needed + 2**16:
                 problem = f"compressed pixels are too long: {pixels.remaining} bytes for {needed}"
-                self._refuse("E317", problem)
+                self._refuse(codes.FRAME_COUNT_MISMATCH, problem)
             return -1
         if pixels.length >= needed + per_slice:  # less is filling, which PS3.5 8.1.1 allows
             self._refuse(
-                "E317",
+                codes.FRAME_COUNT_MISMATCH,
                 f"PixelData has more slices than the header: {pixels.length} bytes for {needed}",
                 "export it again, as enhanced CT or with one file per slice",
             )
         available = min(pixels.length, pixels.remaining)
         if available < needed:
-            code = "E313" if available == needed - 1 else "E312"
+            code = codes.LAST_BYTE_MISSING if available == needed - 1 else codes.DAMAGED_PIXEL_DATA
             self._refuse(
                 code,
                 f"PixelData is cut short: {available} of {needed} bytes",

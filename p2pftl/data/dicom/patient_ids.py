@@ -6,6 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 
+from p2pftl import codes
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import Reason
 from p2pftl.data.patients import merge_keys
@@ -18,15 +19,17 @@ _PLACEHOLDER = re.compile(
     re.IGNORECASE,
 )
 _NAME_THEM = "a column patient in the table overrides this"
-_NO_ID = Reason("E306", "have no PatientID: each study counts as one patient")
+_NO_ID = Reason(codes.PATIENT_IDENTITY, "have no PatientID: each study counts as one patient")
 _ONE_ID = Reason(
-    "E306", f"have one PatientID for everybody: each study counts as one patient; {_NAME_THEM}"
+    codes.PATIENT_IDENTITY,
+    f"have one PatientID for everybody: each study counts as one patient; {_NAME_THEM}",
 )
 _MANY = Reason(
-    "E306", f"are of a patient with {MANY_STUDIES} studies or more: is the PatientID shared?"
+    codes.PATIENT_IDENTITY,
+    f"are of a patient with {MANY_STUDIES} studies or more: is the PatientID shared?",
 )
 SHARED_ID = Reason(
-    "E306",
+    codes.PATIENT_IDENTITY,
     f"have a PatientID that another institution uses too: counted as other people; {_NAME_THEM}",
 )
 

@@ -11,6 +11,7 @@ import numpy.typing as npt
 from pydicom.encaps import encapsulate, get_frame
 from pydicom.pixels.decoders.base import get_decoder
 
+from p2pftl import codes
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.slice_geometry import Turn
@@ -27,13 +28,22 @@ _USUAL_MAX_HU = 8192.0
 _MAX_HU = 32767.0  # of int16
 _WRAPPED = 2**16 - 4096  # from here on, unsigned values are what -4096..-1 look like
 
-_TURNED = Reason("E328", "turned or mirrored: the patient lay prone, on the side or feet first")
-_PADDED = Reason("E328", "filled: pixels that the header marks as not measured are shown as air")
-_WRAPPED_PADDING = Reason(
-    "E325", "filled: values above 32767 HU are taken for padding and shown as air; look at them"
+_TURNED = Reason(
+    codes.IMAGE_CONVERTED, "turned or mirrored: the patient lay prone, on the side or feet first"
 )
-_TOO_DENSE = Reason("E325", f"in doubt: values above {_USUAL_MAX_HU:.0f} HU, metal or a bad scale")
-_NO_AIR = Reason("E325", "in doubt: no value is below 0 HU; is RescaleIntercept right?")
+_PADDED = Reason(
+    codes.IMAGE_CONVERTED, "filled: pixels that the header marks as not measured are shown as air"
+)
+_WRAPPED_PADDING = Reason(
+    codes.IMPLAUSIBLE_HU,
+    "filled: values above 32767 HU are taken for padding and shown as air; look at them",
+)
+_TOO_DENSE = Reason(
+    codes.IMPLAUSIBLE_HU, f"in doubt: values above {_USUAL_MAX_HU:.0f} HU, metal or a bad scale"
+)
+_NO_AIR = Reason(
+    codes.IMPLAUSIBLE_HU, "in doubt: no value is below 0 HU; is RescaleIntercept right?"
+)
 
 
 def can_decode(syntax: str) -> bool:
@@ -70,7 +80,9 @@ def read_hounsfield(
         stored = _decode_compressed(header, data, where)
     values = _drop_unused_bits(header, stored)
     if values.min() == values.max():
-        raise NotASliceError("E332", "every pixel has the same value", where=where, fix="remove it")
+        raise NotASliceError(
+            codes.CONSTANT_IMAGE, "every pixel has the same value", where=where, fix="remove it"
+        )
     hu = values.astype(np.float32)
     hu *= header.slope
     hu += header.intercept
@@ -93,7 +105,7 @@ def _read_uncompressed(header: SliceHeader, data: BinaryIO, where: str) -> npt.N
     raw = data.read(length)
     if len(raw) < length:
         raise DataError(
-            "E312",
+            codes.DAMAGED_PIXEL_DATA,
             f"PixelData is cut short: {len(raw)} of {length} bytes",
             where=where,
             fix="copy or export it again",
@@ -112,7 +124,7 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> npt.N
     claimed = None if header.transfer_syntax == _RLE else read_stream_size(stream)
     if claimed not in (None, (header.rows, header.columns)):
         raise DataError(
-            "E323",
+            codes.INVALID_COMPRESSED_DATA,
             "the compressed pixels have another image size than the header",
             where=where,
             fix="export it again",
@@ -138,7 +150,10 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> npt.N
         or pixels.dtype.kind not in "iu"
     ):
         raise DataError(
-            "E312", "the compressed pixels are damaged", where=where, fix="copy or export it again"
+            codes.DAMAGED_PIXEL_DATA,
+            "the compressed pixels are damaged",
+            where=where,
+            fix="copy or export it again",
         )
     return pixels
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from p2pftl import codes
 from p2pftl.data.dicom.kernels import is_same_kernel
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import Reason
@@ -65,12 +66,14 @@ class SeriesChoice:
     def __post_init__(self) -> None:
         if not all(map(_CONDITION.fullmatch, self._thickness_conditions())):
             problem = "series.thickness is neither a number nor a condition"
-            raise DataError("E329", problem, fix='write 1.25, "<=3" or ">=1, <3"')
+            raise DataError(codes.SERIES_SELECTION, problem, fix='write 1.25, "<=3" or ">=1, <3"')
         try:
             re.compile(self.description or "")
         except re.error:
             problem = "series.description is no regular expression"
-            raise DataError("E329", problem, fix=r"put \ before ( ) [ ] + * ?") from None
+            raise DataError(
+                codes.SERIES_SELECTION, problem, fix=r"put \ before ( ) [ ] + * ?"
+            ) from None
 
     def judge_series(self, candidates: Sequence[Series]) -> list[Reason | None]:
         """Return why each series is left out, None for one that is used."""
@@ -83,7 +86,9 @@ class SeriesChoice:
         for numbers in studies.values():
             winner = self._pick_one([candidates[number] for number in numbers])
             for number in numbers[:winner] + numbers[winner + 1 :]:
-                verdicts[number] = Reason("E329", f"left out: not the {self.pick} of their study")
+                verdicts[number] = Reason(
+                    codes.SERIES_SELECTION, f"left out: not the {self.pick} of their study"
+                )
         return verdicts
 
     def explain_guess(self, header: SliceHeader) -> list[Reason]:
@@ -91,7 +96,11 @@ class SeriesChoice:
         if self.phase is None:
             return []
         basis = "words in their description" if _read_phase(header) else "ContrastBolusAgent alone"
-        return [Reason("E329", f"are taken for phase {self.phase}, guessed from {basis}")]
+        return [
+            Reason(
+                codes.SERIES_SELECTION, f"are taken for phase {self.phase}, guessed from {basis}"
+            )
+        ]
 
     def _check_conditions(self, header: SliceHeader) -> Reason | None:
         kernels = (self.kernel,) if isinstance(self.kernel, str) else self.kernel or ()
@@ -112,7 +121,7 @@ class SeriesChoice:
             found = "another description"
         else:
             return None
-        return Reason("E329", f"left out by data.series: {found}")
+        return Reason(codes.SERIES_SELECTION, f"left out by data.series: {found}")
 
     def _thickness_conditions(self) -> list[str]:
         return [] if self.thickness is None else str(self.thickness).split(",")

@@ -15,6 +15,7 @@ from typing import BinaryIO, cast
 
 from pydicom.filereader import read_dataset
 
+from p2pftl import codes
 from p2pftl.data.archives import open_file
 from p2pftl.data.dicom.functional_groups import (
     PER_FRAME_GROUPS,
@@ -51,7 +52,9 @@ _LONG_VRS = frozenset(
 )
 _PIXEL_DATA = 0x7FE00010
 _FLOAT_PIXEL_DATA = frozenset({0x7FE00008, 0x7FE00009})
-_NO_META = Reason("E310", "have no DICOM preamble; their encoding is guessed from the first bytes")
+_NO_META = Reason(
+    codes.NOT_DICOM, "have no DICOM preamble; their encoding is guessed from the first bytes"
+)
 
 
 @dataclass(frozen=True)
@@ -139,7 +142,10 @@ def parse_header(file: BinaryIO, where: str) -> tuple[SliceHeader, BinaryIO]:
     headers, data = parse_headers(file, where)
     if len(headers) > 1:
         raise DataError(
-            "E317", "has several slices", where=where, fix="convert to one file per slice"
+            codes.FRAME_COUNT_MISMATCH,
+            "has several slices",
+            where=where,
+            fix="convert to one file per slice",
         )
     return headers[0], data
 
@@ -158,7 +164,7 @@ def parse_headers(file: BinaryIO, where: str) -> tuple[list[SliceHeader], Binary
     check_ct_class(meta.sop_class, where)
     if not can_decode(meta.syntax):
         raise DataError(
-            "E322",
+            codes.NO_DECODER,
             "pixels are compressed and no decoder for that transfer syntax is installed",
             where=where,
             fix='pip install "p2pftl[compressed]", or decompress the files first',
@@ -177,7 +183,7 @@ def parse_headers(file: BinaryIO, where: str) -> tuple[list[SliceHeader], Binary
 def _read_elements(reader: _HeaderReader, syntax: str, where: str) -> list[Elements]:
     """Return the elements in TAGS of each slice."""
     tags = list(TAGS.values())
-    problem = "E311", "the header is cut short"
+    problem = codes.MALFORMED_HEADER, "the header is cut short"
     try:
         values = read_dataset(
             cast(BinaryIO, reader),
@@ -201,8 +207,8 @@ def explain_header_failure(failure: BaseException) -> tuple[str, str]:
     It turns a RecursionError into an OSError if the stack happens to end at the tag of an item.
     """
     if isinstance(failure, RecursionError) or isinstance(failure.__context__, RecursionError):
-        return "E324", "sequences are nested too deeply"
-    return "E311", "the header is cut short or not well formed"
+        return codes.SEQUENCES_TOO_DEEP, "sequences are nested too deeply"
+    return codes.MALFORMED_HEADER, "the header is cut short or not well formed"
 
 
 def _inflate_dataset(file: BinaryIO, where: str) -> BinaryIO:
@@ -212,11 +218,14 @@ def _inflate_dataset(file: BinaryIO, where: str) -> BinaryIO:
         data = decompressor.decompress(file.read(), INFLATED_CAP + 1)
     if data is None:
         raise DataError(
-            "E311", "the deflated data set is damaged", where=where, fix="export the file again"
+            codes.MALFORMED_HEADER,
+            "the deflated data set is damaged",
+            where=where,
+            fix="export the file again",
         )
     if len(data) > INFLATED_CAP:
         raise DataError(
-            "E323",
+            codes.INVALID_COMPRESSED_DATA,
             f"inflates to more than {INFLATED_CAP >> 20} MB",
             where=where,
             fix="store it uncompressed",
@@ -229,7 +238,10 @@ def _read_file_meta(file: BinaryIO, where: str) -> _FileMeta:
     start = file.read(PREAMBLE_BYTES)
     if not begins_like_dicom(start):
         raise DataError(
-            "E310", "is not a DICOM file", where=where, fix="remove it or give it another suffix"
+            codes.NOT_DICOM,
+            "is not a DICOM file",
+            where=where,
+            fix="remove it or give it another suffix",
         )
     if start[128:] != b"DICM":
         file.seek(0)
@@ -250,7 +262,7 @@ def _read_file_meta(file: BinaryIO, where: str) -> _FileMeta:
         uids[element] = value.decode("latin-1").strip(" \0")
     if not uids.get(0x0010):
         raise DataError(
-            "E311",
+            codes.MALFORMED_HEADER,
             "the header ends before its transfer syntax",
             where=where,
             fix="export the file again",
@@ -285,7 +297,9 @@ class _HeaderReader:
         self._bytes_read += self._cap if count < 0 else count
         if self._bytes_read > self._cap:
             raise DataError(
-                "E311", f"has more than {self._cap >> 20} MB of header", where=self._where
+                codes.MALFORMED_HEADER,
+                f"has more than {self._cap >> 20} MB of header",
+                where=self._where,
             )
         data = self._read(count)
         self._ended_early |= 0 < len(data) < count

@@ -7,6 +7,7 @@ from collections.abc import Container
 from pathlib import Path
 from xml.etree import ElementTree
 
+from p2pftl import codes
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import check_regular_file, list_files, name_file_by_rank, translate_os_error
 from p2pftl.errors import DataError
@@ -39,7 +40,7 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
         key = (match[1], int(match[2])) if match else (path.stem, None)
         if key[1] == 0:  # then all others would lie on the neighbouring frame
             fix = "count frames from 1, as DICOM does, in the names of all files"
-            raise DataError("E333", "is named for frame 0", where=where, fix=fix)
+            raise DataError(codes.INVALID_LABEL, "is named for frame 0", where=where, fix=fix)
         if (wanted is None or key in wanted) and _has_voc_box(path, where):
             boxed[key] = path
     return boxed
@@ -47,7 +48,7 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
 
 def _has_voc_box(path: Path, where: str) -> bool:
     if check_regular_file(path, where) > _XML_CAP:
-        raise DataError("E333", "is larger than 1 MB", where=where)
+        raise DataError(codes.INVALID_LABEL, "is larger than 1 MB", where=where)
     problem: DataError | None = None
     try:
         text = path.read_bytes()
@@ -59,5 +60,5 @@ def _has_voc_box(path: Path, where: str) -> bool:
         pass
     # raised outside `except`, so that no file name is chained to it
     raise problem or DataError(
-        "E333", "is not a Pascal VOC file", where=where, fix="export the boxes again"
+        codes.INVALID_LABEL, "is not a Pascal VOC file", where=where, fix="export the boxes again"
     )

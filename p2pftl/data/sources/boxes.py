@@ -14,6 +14,7 @@ from xml.etree import ElementTree
 import numpy as np
 from annotated_types import Ge, Interval
 
+from p2pftl import codes
 from p2pftl.data.archives import stamp_file
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cohort import Catalogue, DataSource, Sample, Window
@@ -35,7 +36,7 @@ from p2pftl.errors import DataError, suggest_name
 VOC_CAP, COCO_CAP = 2**20, 64 * 2**20  # bytes
 Folds = Annotated[int, Interval(ge=0, le=1000)]
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
-_STRETCHED = Reason("E328", "stretched, with their boxes: not square")
+_STRETCHED = Reason(codes.IMAGE_CONVERTED, "stretched, with their boxes: not square")
 
 
 @dataclass(frozen=True)
@@ -249,19 +250,21 @@ class CocoBoxes(DataSource):
             fix = (
                 "set exif: upright if the tool that drew them showed it upright, else exif: stored"
             )
-            raise DataError("E333", problem, where=where, fix=fix)
+            raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
         is_stored = is_swapped if self.exif == "auto" else self.exif == "stored"
         turn = picture.turn if is_stored else Turn()
         if is_same if turn.transpose else is_swapped:
             problem = "width and height in the COCO file are swapped against those of the picture"
             fix = "use the pictures that the boxes were drawn on, or check the key exif"
-            raise DataError("E333", problem, where=where, fix=fix)
+            raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
         return turn
 
     def _explain_box_turn(self, turn: Turn) -> Reason:
         side = "upright" if turn == Turn() else "stored"
         basis = "guessed from width and height" if self.exif == "auto" else "as exif says"
-        return Reason("E328", f"have an EXIF turn and boxes of the {side} picture, {basis}")
+        return Reason(
+            codes.IMAGE_CONVERTED, f"have an EXIF turn and boxes of the {side} picture, {basis}"
+        )
 
     @property
     def deep_range(self) -> tuple[float, float]:
@@ -281,7 +284,7 @@ class CocoBoxes(DataSource):
             missing = [name for name in classes if name not in names.values()]
             if missing:
                 raise DataError(
-                    "E333",
+                    codes.INVALID_LABEL,
                     f"there is no category {missing[0]}",
                     where=self.annotations,
                     fix=suggest_name(missing[0], names.values()),
@@ -298,7 +301,7 @@ class CocoBoxes(DataSource):
                 images[int(entry["image_id"])].add_box(entry["bbox"], kind)
             return classes, list(images.values())
         raise DataError(
-            "E333",
+            codes.INVALID_LABEL,
             "is not a COCO file of boxes",
             where=self.annotations,
             fix="export the boxes again",
@@ -331,7 +334,7 @@ def mark_test_fold(samples: Sequence[Sample], folds: int, fold: int) -> tuple[Sa
     if not test or len(test) == len(classes) or fold > folds:
         problem = f"fold {fold} of {folds} leaves no patients for training or for the test"
         fix = f"set fold from 1 to {folds}, and folds to 2 or more"
-        raise DataError("E304", problem, where="data.fold", fix=fix)
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.fold", fix=fix)
     return tuple(
         replace(sample, split="test" if sample.patient in test else "") for sample in samples
     )
@@ -377,13 +380,16 @@ def _read_coco_file(path: str) -> Mapping[str, Any]:
     problem: DataError | None = None
     try:
         if check_regular_file(Path(path).expanduser(), path) > COCO_CAP:
-            raise DataError("E333", f"is larger than {COCO_CAP >> 20} MB", where=path)
+            raise DataError(codes.INVALID_LABEL, f"is larger than {COCO_CAP >> 20} MB", where=path)
         document: Mapping[str, Any] = json.loads(Path(path).expanduser().read_bytes())
     except OSError as failure:
         problem = translate_os_error(failure, path)
     except (ValueError, RecursionError):
         problem = DataError(
-            "E333", "is not a COCO file of boxes", where=path, fix="export the boxes again"
+            codes.INVALID_LABEL,
+            "is not a COCO file of boxes",
+            where=path,
+            fix="export the boxes again",
         )
     if problem:
         raise problem
@@ -394,7 +400,7 @@ def _read_voc_boxes(path: Path, header: SliceHeader, folder: str, size: int) -> 
     """Read the boxes of a Pascal VOC file, turned and scaled as their slice is."""
     where = f"{folder}: an annotation"
     problem = DataError(
-        "E333", "is not a Pascal VOC file", where=folder, fix="export the boxes again"
+        codes.INVALID_LABEL, "is not a Pascal VOC file", where=folder, fix="export the boxes again"
     )
     if check_regular_file(path, where) > VOC_CAP:
         raise problem
@@ -442,7 +448,10 @@ def _scale_boxes(
     boxes = np.array(edges, np.float64).reshape(-1, 4).clip(0, (width, height, width, height))
     if not np.isfinite(boxes).all() or not (boxes[:, 2:] > boxes[:, :2]).all():
         raise DataError(
-            "E333", "has a box that is empty or outside its image", where=where, fix="correct it"
+            codes.INVALID_LABEL,
+            "has a box that is empty or outside its image",
+            where=where,
+            fix="correct it",
         )
     boxes *= (size / width, size / height, size / width, size / height)
     return boxes.astype(np.float32)

@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Interval
 
+from p2pftl import codes
 from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample, Window, stack_targets
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice, group_by_series
@@ -155,7 +156,12 @@ class Dicom(DataSource):
             with open_slices(Path(file), where) as (headers, data):
                 for row in rows:
                     if samples[row].index >= len(headers):
-                        raise DataError("E317", "has lost slices", where=where, fix="run again")
+                        raise DataError(
+                            codes.FRAME_COUNT_MISMATCH,
+                            "has lost slices",
+                            where=where,
+                            fix="run again",
+                        )
                     header = headers[samples[row].index]
                     hu, _ = read_hounsfield(header, data, where)
                     pixels[row] = np.rint(fit_into_square(hu, header.extent, self.size, PADDING_HU))
@@ -180,7 +186,7 @@ class Dicom(DataSource):
         else:
             problem = "the source of the classes is not given"
         raise DataError(
-            "E333",
+            codes.INVALID_LABEL,
             problem,
             where=self.path,
             fix="give manifest, boxes, or label: kernel_group, kernel or manufacturer",
@@ -196,7 +202,7 @@ class Dicom(DataSource):
                 other = "name its boxes UID_FRAME.xml" if label == "boxes" else "use a manifest"
                 fix = f"{other}, or set broken: skip"
                 error = DataError(
-                    "E333", f"{label} gives no label", where=entry.file.where, fix=fix
+                    codes.INVALID_LABEL, f"{label} gives no label", where=entry.file.where, fix=fix
                 )
                 reader.slice_omissions.append(explain_omission(error, self.broken))
         kept = [k for k, name in enumerate(names) if name]
@@ -262,26 +268,36 @@ class Dicom(DataSource):
         yield from entry.reasons
         header = entry.header
         if header.kernel == UNKNOWN_KERNEL:
-            yield Reason("E327", "have a missing or unknown kernel; data.kernels adds one")
+            yield Reason(
+                codes.INCONSISTENT_SERIES, "have a missing or unknown kernel; data.kernels adds one"
+            )
         if header.spacing is None:
-            yield Reason("E328", "have no PixelSpacing: their pixels are taken for square")
+            yield Reason(
+                codes.IMAGE_CONVERTED, "have no PixelSpacing: their pixels are taken for square"
+            )
         elif abs(header.spacing[0] / header.spacing[1] - 1) > 0.01:
-            yield Reason("E328", "resampled: their pixels are not square")
+            yield Reason(codes.IMAGE_CONVERTED, "resampled: their pixels are not square")
         if place_in_square(header.extent, self.size)[2:] != (self.size, self.size):
-            yield Reason("E328", "filled: they are not square, and get a border of air")
+            yield Reason(
+                codes.IMAGE_CONVERTED, "filled: they are not square, and get a border of air"
+            )
 
     def _check_series(self, slices: Sequence[ListedSlice]) -> Iterable[Finding]:
         """Yield the faults of series, and what else makes scores hard to trust."""
         groups = [[entry.header for entry in group] for group in group_by_series(slices)]
-        faults = [Reason("E327", fault) for group in groups for fault in _find_series_faults(group)]
+        faults = [
+            Reason(codes.INCONSISTENT_SERIES, fault)
+            for group in groups
+            for fault in _find_series_faults(group)
+        ]
         yield from count_reasons(faults, len(groups), "series")
         studies = Counter((group[0].patient, group[0].study) for group in groups)
         if (several := sum(n > 1 for n in studies.values())) and not self.series:
             problem = "have several series, and all are used; data.series chooses among them"
-            yield Finding("E329", problem, several, len(studies), "studies")
+            yield Finding(codes.SERIES_SELECTION, problem, several, len(studies), "studies")
         if self.block:
             problem = f"{self.block} slice positions count as a patient: scores are optimistic"
-            yield Finding("E306", problem)
+            yield Finding(codes.PATIENT_IDENTITY, problem)
 
 
 def _find_patients(
@@ -296,7 +312,7 @@ def _find_patients(
     keys, guesses = identify_patients([entry.header for entry in slices], names)
     if manifest and manifest.id_field == "patient" and SHARED_ID in guesses:
         raise DataError(
-            "E334",
+            codes.INVALID_MANIFEST,
             "names patients by PatientID, but several institutions use the same ids",
             where="data.manifest",
             fix="name folders (column file) or StudyInstanceUID; if they are the same people, add a"
@@ -325,7 +341,7 @@ def _drop_copies(
         first = originals.setdefault(entry.fingerprint, k)
         if answers[k] != answers[first]:
             raise DataError(
-                "E305",
+                codes.DUPLICATE_IMAGE,
                 "is the same image as another, under another class, value or split",
                 where=entry.file.where,
                 fix=f"see {slices[first].file.where}; keep one",
@@ -333,7 +349,7 @@ def _drop_copies(
         if first != k:
             merged = " under another id; the two count as one patient"
             text = "left out: copies of other slices" + merged * (patients[k] != patients[first])
-            omissions.append(Reason("E305", text))
+            omissions.append(Reason(codes.DUPLICATE_IMAGE, text))
     return list(originals.values())
 
 
@@ -346,7 +362,7 @@ def _check_table(manifest: Manifest | None, slices: Sequence[ListedSlice]) -> It
     names_many = any(entry.row and entry.row.file != entry.file.path for entry in slices)
     if unused and (names_many or any(os.path.isdir(row.file) for row in manifest.rows)):
         problem = "of the table have no slice that is used"
-        yield Finding("E334", problem, unused, len(manifest.rows), "lines")
+        yield Finding(codes.INVALID_MANIFEST, problem, unused, len(manifest.rows), "lines")
 
 
 def _check_boxes(folder: str, slices: Sequence[ListedSlice]) -> Iterable[Finding]:
@@ -354,7 +370,7 @@ def _check_boxes(folder: str, slices: Sequence[ListedSlice]) -> Iterable[Finding
     boxed = find_boxed_slices(folder)
     if unused := len(boxed.keys() - {key for s in slices for key in list_box_keys(s.header)}):
         problem = "with boxes have no slice that is used"
-        yield Finding("E333", problem, unused, len(boxed), "annotations")
+        yield Finding(codes.INVALID_LABEL, problem, unused, len(boxed), "annotations")
 
 
 def _find_series_faults(group: Sequence[SliceHeader]) -> Iterable[str]:

@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Interval, MultipleOf
 
+from p2pftl import codes
 from p2pftl.data.cohort import (
     Catalogue,
     Cohort,
@@ -93,7 +94,7 @@ class Domains(DataSource):
         if self.left_out is not None and self.left_out not in self.domains:
             problem = f"there is no domain {self.left_out} to leave out"
             raise DataError(
-                "E303",
+                codes.SCANNER_MISMATCH,
                 problem,
                 where="data.left_out",
                 fix=suggest_name(self.left_out, tuple(self.domains)),
@@ -101,7 +102,7 @@ class Domains(DataSource):
         for name, domain in self.domains.items():
             if _DOMAIN_SEPARATOR in name or not name:
                 raise DataError(
-                    "E303",
+                    codes.SCANNER_MISMATCH,
                     "the name of a domain is empty or has a /",
                     where="data.domains",
                     fix="give it another name",
@@ -109,7 +110,7 @@ class Domains(DataSource):
             if not domain.share[0] < domain.share[1]:
                 problem = f"a share from {domain.share[0]:g} to {domain.share[1]:g} is empty"
                 raise DataError(
-                    "E303",
+                    codes.SCANNER_MISMATCH,
                     problem,
                     where=f"data.domains.{name}.share",
                     fix="give the smaller number first",
@@ -125,7 +126,12 @@ class Domains(DataSource):
             return {twin: twin for twin in twins}
         if len(twins) != len(self.domains):
             problem = f"{len(self.domains)} domains for {len(twins)} twins"
-            raise DataError("E303", problem, where="data.domains", fix="give each twin one domain")
+            raise DataError(
+                codes.SCANNER_MISMATCH,
+                problem,
+                where="data.domains",
+                fix="give each twin one domain",
+            )
         return dict(zip(twins, self.domains, strict=True))
 
     def is_left_out(self, twin: str, twins: Collection[str]) -> bool:
@@ -284,14 +290,14 @@ def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int
     for class_name in classes:
         if class_name not in full.classes:
             raise DataError(
-                "E333",
+                codes.INVALID_LABEL,
                 f"{class_name} is not a class of domain {name}",
                 where="data.domains",
                 fix=suggest_name(class_name, full.classes),
             )
     if len(set(classes)) < 2 or len(set(classes)) < len(classes):
         raise DataError(
-            "E302",
+            codes.TOO_FEW_CLASSES,
             f"domain {name} has fewer than two classes, or one class twice",
             where="data.domains",
             fix="list at least two different classes in keep_classes",
@@ -310,7 +316,10 @@ def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int
                 " patient of some class"
             )
             raise DataError(
-                "E304", problem, where=f"data.domains.{name}.share", fix="make it wider"
+                codes.TOO_FEW_PATIENTS,
+                problem,
+                where=f"data.domains.{name}.share",
+                fix="make it wider",
             )
     if domain.max_patients is not None:
         samples = list(_limit_patients(samples, domain.max_patients, seed))
@@ -357,7 +366,7 @@ def _check_domains_disjoint(catalogues: Mapping[str, Catalogue]) -> None:
                     f"the domains of {owner[sample.location]} and {twin} have an image in common"
                 )
                 raise DataError(
-                    "E306",
+                    codes.PATIENT_IDENTITY,
                     problem,
                     where="data.domains",
                     fix="separate them by keep_classes, or by shares that do not overlap",

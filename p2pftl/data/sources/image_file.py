@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageOps
 
+from p2pftl import codes
 from p2pftl.data.archives import open_file
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import NotASliceError, Reason
@@ -45,8 +46,8 @@ _EXIF_TURNS = {
     7: Turn(transpose=True, flip_rows=True, flip_columns=True),
     8: Turn(transpose=True, flip_rows=True),
 }
-_TURNED = Reason("E328", "turned, as their EXIF tag says")
-_COLOURED = Reason("E328", "have colours, which become grey")
+_TURNED = Reason(codes.IMAGE_CONVERTED, "turned, as their EXIF tag says")
+_COLOURED = Reason(codes.IMAGE_CONVERTED, "have colours, which become grey")
 
 
 @dataclass(frozen=True)
@@ -130,9 +131,11 @@ def _decode_image(
         stored, reasons = _to_grey_values(image)
     if stored is None:
         fix = "export the image again, or set broken: skip"
-        raise DataError("E330", "is damaged or cut short", where=where, fix=fix)
+        raise DataError(codes.UNREADABLE_IMAGE, "is damaged or cut short", where=where, fix=fix)
     if stored.min() == stored.max():
-        raise NotASliceError("E332", "every pixel has the same value", where=where, fix="remove it")
+        raise NotASliceError(
+            codes.CONSTANT_IMAGE, "every pixel has the same value", where=where, fix="remove it"
+        )
     return stored, [_TURNED] * (turn != Turn()) + reasons, turn
 
 
@@ -164,20 +167,20 @@ def _open_image(path: Path, where: str) -> Iterator[Image.Image]:
             image = Image.open(file, formats=sorted(set(FORMATS.values())))
         except Image.DecompressionBombError:
             problem = DataError(
-                "E330",
+                codes.UNREADABLE_IMAGE,
                 f"has more than {PIXEL_CAP >> 20} million pixels",
                 where=where,
                 fix="scale it down",
             )
         except Exception:
             problem = DataError(
-                "E330",
+                codes.UNREADABLE_IMAGE,
                 "is not an image of a known format",
                 where=where,
                 fix="allowed: " + ", ".join(sorted(FORMATS)),
             )
         if problem or image is None:
-            raise problem or DataError("E330", "cannot be opened", where=where)
+            raise problem or DataError(codes.UNREADABLE_IMAGE, "cannot be opened", where=where)
         with image:
             _check_image(image, where)
             yield image
@@ -188,17 +191,17 @@ def _check_image(image: Image.Image, where: str) -> None:
     width, height = image.size
     if width * height > PIXEL_CAP:
         raise DataError(
-            "E330",
+            codes.UNREADABLE_IMAGE,
             f"has more than {PIXEL_CAP >> 20} million pixels",
             where=where,
             fix="scale it down",
         )
     if min(width, height) < 8:
         problem = f"is {width} x {height} pixels; at least 8 x 8 are needed"
-        raise DataError("E330", problem, where=where, fix=fix)
+        raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
     if image.mode not in _GREY16_MODES | _OPAQUE_MODES | _TRANSPARENT_MODES:
         raise DataError(
-            "E330",
+            codes.UNREADABLE_IMAGE,
             f"has colour mode {image.mode}; allowed: grey (8 or 16 bit), palette, RGB, alpha",
             where=where,
             fix=fix,
@@ -208,5 +211,8 @@ def _check_image(image: Image.Image, where: str) -> None:
         animated = bool(getattr(image, "is_animated", False))
     if animated:
         raise DataError(
-            "E330", "has more than one image", where=where, fix="store one image per file"
+            codes.UNREADABLE_IMAGE,
+            "has more than one image",
+            where=where,
+            fix="store one image per file",
         )

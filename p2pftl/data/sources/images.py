@@ -13,6 +13,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Interval
 
+from p2pftl import codes
 from p2pftl.data.archives import (
     explain_other_file,
     find_archive,
@@ -46,15 +47,17 @@ from p2pftl.data.sources.image_file import (
 from p2pftl.errors import DataError
 
 MIN_GREY_LEVELS = 48  # of 256, that 16-bit images must be left with
-_OTHER_FORMAT = Reason("E330", "left out: no image format that is read")
+_OTHER_FORMAT = Reason(codes.UNREADABLE_IMAGE, "left out: no image format that is read")
 _NO_PATIENTS = Finding(
-    "E306",
+    codes.PATIENT_IDENTITY,
     "every image is taken for a patient of its own; if several are of one, scores are optimistic:"
     " set data.block, or name the patients in a table",
 )
-_STRETCHED = Reason("E328", "stretched: not square; stretch: false keeps their shape")
-_FILLED = Reason("E328", "filled: they are not square, and get a black border")
-_NOT_IN_TABLE = Reason("E333", "left out: no line of the table names them")
+_STRETCHED = Reason(
+    codes.IMAGE_CONVERTED, "stretched: not square; stretch: false keeps their shape"
+)
+_FILLED = Reason(codes.IMAGE_CONVERTED, "filled: they are not square, and get a black border")
+_NOT_IN_TABLE = Reason(codes.INVALID_LABEL, "left out: no line of the table names them")
 
 
 @dataclass(frozen=True)
@@ -109,7 +112,9 @@ class Images(DataSource):
         root = self.path or self.manifest
         if root is None:
             fix = "give a folder or a table"
-            raise DataError("E301", "neither path nor manifest is given", where="data", fix=fix)
+            raise DataError(
+                codes.DATA_NOT_FOUND, "neither path nor manifest is given", where="data", fix=fix
+            )
         check_has_table(self.targets, self.manifest)
         omissions: list[Reason] = []
         if self.manifest:
@@ -194,7 +199,7 @@ class Images(DataSource):
         found = list_unfolded_files(root)
         if any(not path.suffix and path.is_symlink() and not path.exists() for path in found):
             raise DataError(
-                "E301",
+                codes.DATA_NOT_FOUND,
                 "holds a link to a folder that is not there",
                 where=root,
                 fix="remove the link, or restore the folder",
@@ -202,10 +207,12 @@ class Images(DataSource):
         images = select_images(found, root, omissions, self.broken)
         folders = {path: _list_named_folders(path.parent, base) for path in images}
         files = [path for path in images if len(folders[path]) >= depth]
-        omissions += [Reason("E333", "left out: in no class folder")] * (len(images) - len(files))
+        omissions += [Reason(codes.INVALID_LABEL, "left out: in no class folder")] * (
+            len(images) - len(files)
+        )
         if not files:
             raise DataError(
-                "E302",
+                codes.TOO_FEW_CLASSES,
                 f"no images in {self.folders} folders",
                 where=root,
                 fix="put each image in the folder of its class; see data.folders",
@@ -248,14 +255,14 @@ class Images(DataSource):
         fix = f"set data.window: [{(low + high) / 2:.0f}, {high - low:.0f}] to keep them all"
         offset = 32768 if 28000 < low < 32768 else 0 if low < 0 else 1024
         fix += f"; for lungs in files of HU + {offset} take [{offset - 550}, 1500]"
-        raise DataError("E330", f"16-bit images {problem}", where=root, fix=fix)
+        raise DataError(codes.UNREADABLE_IMAGE, f"16-bit images {problem}", where=root, fix=fix)
 
     def _assign_patients(self, rows: Sequence[ManifestRow]) -> dict[Path, str]:
         """Return file -> key of its patient. Files that are left out count, so no block moves."""
         has_patients = any(row.patient for row in rows)
         if has_patients and self.block:
             raise DataError(
-                "E306",
+                codes.PATIENT_IDENTITY,
                 "the manifest names patients, so block is not needed",
                 where=self.manifest or "",
                 fix="remove block",
@@ -276,7 +283,7 @@ def explain_images(facts: Sequence[ImageFacts], not_square: Reason) -> Iterator[
         if not image.is_square:
             yield not_square
     for _ in range(len(facts) - len({image.fingerprint for image in facts})):
-        yield Reason("E305", "are copies of others, and count as the same patient")
+        yield Reason(codes.DUPLICATE_IMAGE, "are copies of others, and count as the same patient")
 
 
 def _join_patients(
@@ -344,7 +351,10 @@ def _list_table_images(
         files = select_images(found, row.where, omissions, broken)
         if not files:
             raise DataError(
-                "E301", "no image in this folder", where=row.where, fix="remove the line"
+                codes.DATA_NOT_FOUND,
+                "no image in this folder",
+                where=row.where,
+                fix="remove the line",
             )
         for number, file in enumerate(files, 1):
             where, patient = name_file_by_rank(row.where, number, len(files)), row.patient
@@ -363,7 +373,7 @@ def _check_same_image_data(row: ManifestRow, first: ManifestRow) -> None:
         first.patient,
     ):
         raise DataError(
-            "E305",
+            codes.DUPLICATE_IMAGE,
             "is the same image as another, under another class, split or patient",
             where=row.where,
             fix=f"see {first.where}; keep one",
@@ -382,7 +392,7 @@ def _check_same_classes(
                 near = difflib.get_close_matches(name, folders, n=1)
                 guess = f" (is it {near[0]} there?)" if near else ""
                 raise DataError(
-                    "E303",
+                    codes.SCANNER_MISMATCH,
                     f"scanner folder {scanner} has no class {name}{guess}",
                     where=root,
                     fix="name it alike everywhere, or add an empty folder if there is no such case",

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Interval
 
+from p2pftl import codes
 from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample, Window, stack_targets
 from p2pftl.data.dicom.series_choice import SeriesChoice
@@ -33,7 +34,9 @@ from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFiles, VolumeFinder, 
 from p2pftl.errors import DataError
 
 AIR_HU = -500.0  # what is darker does not count for where the patient lies
-_OTHER_NIFTI = Reason("E319", "left out: NIfTI masks, or files not called ct, image or volume")
+_OTHER_NIFTI = Reason(
+    codes.NOT_A_CT_SLICE, "left out: NIfTI masks, or files not called ct, image or volume"
+)
 
 
 @dataclass(frozen=True)
@@ -113,7 +116,9 @@ class LabelledVolumes(DataSource):
         rows, files = [v.row for v in volumes], [v.files for v in volumes]
         if unused := len(manifest.rows) - len(set(rows)):
             problem = "of the table have no volume that is used"
-            finder.findings.append(Finding("E334", problem, unused, len(manifest.rows), "lines"))
+            finder.findings.append(
+                Finding(codes.INVALID_MANIFEST, problem, unused, len(manifest.rows), "lines")
+            )
         classes, labels = self.targets, [0] * len(volumes)
         if not self.targets:
             names, sites = [row.label for row in rows], [row.scanner for row in rows]
@@ -178,7 +183,7 @@ def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFile
     finder.file_omissions += [_OTHER_NIFTI] * len(niftis - {volume.nifti for volume in volumes})
     if not volumes and finder.broken == "refuse" and all(k.name != "CT" for k in kinds.values()):
         raise DataError(
-            "E341",
+            codes.INVALID_VOLUME,
             "holds no CT volume",
             where=row.where,
             fix="name a NIfTI file, or a folder with DICOM series, ct.nii.gz or image.nii.gz",
@@ -198,4 +203,6 @@ def _check_listed_once(volumes: Sequence[_ListedVolume]) -> None:
         other = first.setdefault(path.resolve(), volume.row)
         if other is not volume.row:
             problem = f"one of its volumes is already in {other.where}"
-            raise DataError("E334", problem, where=volume.row.where, fix="keep one of the lines")
+            raise DataError(
+                codes.INVALID_MANIFEST, problem, where=volume.row.where, fix="keep one of the lines"
+            )

@@ -16,6 +16,7 @@ import numpy.typing as npt
 from annotated_types import Interval
 from numpy.lib import format as npy
 
+from p2pftl import codes
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
 from p2pftl.data.scanner import Scanner
@@ -62,7 +63,7 @@ class Npz(DataSource):
             parts = [part for part in ARCHIVE_PARTS if archive.has(f"{part}_images")]
             if "train" not in parts:
                 raise DataError(
-                    "E330",
+                    codes.UNREADABLE_IMAGE,
                     "has no array train_images",
                     where=self.path,
                     fix="MedMNIST names: train_images, train_labels, ...",
@@ -72,13 +73,13 @@ class Npz(DataSource):
         names = self.classes or tuple(str(i) for i in range(int(present.max(initial=-1)) + 1))
         if len(present) < 2:
             raise DataError(
-                "E302",
+                codes.TOO_FEW_CLASSES,
                 f"{len(present)} class(es) with images; at least 2 are needed",
                 where=self.path,
             )
         if present[0] < 0 or present[-1] >= len(names):
             raise DataError(
-                "E333",
+                codes.INVALID_LABEL,
                 f"labels run from {present[0]} to {present[-1]}; allowed: 0..{len(names) - 1}",
                 where=self.path,
             )
@@ -134,11 +135,13 @@ class _NpzArchive:
         """Return the labels of one part as [N], checked against the number of its images."""
         name = f"{part}_labels"
         if not self.has(name):
-            raise DataError("E333", f"has no array {name}", where=self._path, fix="add the labels")
+            raise DataError(
+                codes.INVALID_LABEL, f"has no array {name}", where=self._path, fix="add the labels"
+            )
         with self._array(name) as (stream, shape, dtype):
             if dtype.kind not in "iub" or not (len(shape) == 1 or shape[1:] == (1,)):
                 raise DataError(
-                    "E333",
+                    codes.INVALID_LABEL,
                     f"{name} is not one integer per image",
                     where=self._path,
                     fix="multi-label tasks are not supported",
@@ -146,12 +149,17 @@ class _NpzArchive:
             count = self._images(part)[0]
             if shape[0] != count:
                 raise DataError(
-                    "E333", f"{name} has {shape[0]} labels for {count} images", where=self._path
+                    codes.INVALID_LABEL,
+                    f"{name} has {shape[0]} labels for {count} images",
+                    where=self._path,
                 )
             raw = self._guard(lambda: stream.read(count * dtype.itemsize))
         if len(raw) < count * dtype.itemsize:
             raise DataError(
-                "E330", f"{name} is cut short", where=self._path, fix="download the archive again"
+                codes.UNREADABLE_IMAGE,
+                f"{name} is cut short",
+                where=self._path,
+                fix="download the archive again",
             )
         return np.frombuffer(raw, dtype).astype(np.int64)
 
@@ -166,7 +174,7 @@ class _NpzArchive:
         stride = int(np.prod(shape))
         if indices and not 0 <= indices[0] <= indices[-1] < count:
             raise DataError(
-                "E330",
+                codes.UNREADABLE_IMAGE,
                 f"{part}_images has {count} images, fewer than when it was listed",
                 where=self._path,
             )
@@ -183,7 +191,7 @@ class _NpzArchive:
                 raw = self._guard(lambda: file.read(stride))
                 if len(raw) < stride:
                     raise DataError(
-                        "E330",
+                        codes.UNREADABLE_IMAGE,
                         f"{part}_images is cut short",
                         where=self._path,
                         fix="download the archive again",
@@ -204,7 +212,7 @@ class _NpzArchive:
             ):
                 sides = " x ".join(map(str, shape))
                 raise DataError(
-                    "E331",
+                    codes.INVALID_ARRAY_SHAPE,
                     f"{part}_images is {dtype} [{sides}]; allowed: uint8 [N, H, W] or"
                     " [N, H, W, 1 or 3]",
                     where=self._path,
@@ -221,7 +229,7 @@ class _NpzArchive:
             member.file_size > 2**26 and member.file_size > 500 * max(member.compress_size, 1)
         ):
             raise DataError(
-                "E330",
+                codes.UNREADABLE_IMAGE,
                 f"{name} inflates to {member.file_size >> 20} MB, which is not plausible",
                 where=self._path,
             )
@@ -229,14 +237,14 @@ class _NpzArchive:
             shape, fortran, dtype = self._guard(lambda: _read_array_header(stream))
             if dtype.hasobject:
                 raise DataError(
-                    "E330",
+                    codes.UNREADABLE_IMAGE,
                     f"{name} holds Python objects, which are never loaded",
                     where=self._path,
                     fix="store numbers",
                 )
             if fortran and len(shape) > 1:
                 raise DataError(
-                    "E331",
+                    codes.INVALID_ARRAY_SHAPE,
                     f"{name} is in Fortran order",
                     where=self._path,
                     fix="save it with numpy.ascontiguousarray",
@@ -255,7 +263,10 @@ class _NpzArchive:
             return
         if stream.tell() + size > member.file_size:
             raise DataError(
-                "E330", f"{name} is cut short", where=self._path, fix="download the archive again"
+                codes.UNREADABLE_IMAGE,
+                f"{name} is cut short",
+                where=self._path,
+                fix="download the archive again",
             )
         with Path(self._path).expanduser().open("rb") as file:
             file.seek(member.header_offset + _NAME_LENGTHS_OFFSET)
@@ -278,7 +289,7 @@ class _NpzArchive:
             problem = translate_os_error(failure, self._path)
         except Exception:
             problem = DataError(
-                "E330",
+                codes.UNREADABLE_IMAGE,
                 "is not an .npz archive, or a damaged one",
                 where=self._path,
                 fix="download it again",

@@ -11,6 +11,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Interval
 
+from p2pftl import codes
 from p2pftl.data.cohort import Catalogue, DataSource, Sample, Window
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.findings import Finding, make_empty_error
@@ -93,7 +94,9 @@ class Volumes(DataSource):
             raise make_empty_error("volume", finder.omissions, self.path)
         if unused := len(listing.cases) - len(volumes):
             problem = "have no volume that is used"
-            finder.findings.append(Finding("E341", problem, unused, len(listing.cases), "cases"))
+            finder.findings.append(
+                Finding(codes.INVALID_VOLUME, problem, unused, len(listing.cases), "cases")
+            )
         cases = [listing.cases[index] for index in indices]
         keys = [case.patient for case in cases]
         keys = finder.group_patients(volumes, fingerprints, keys, listing.names_patients)
@@ -124,14 +127,16 @@ class Volumes(DataSource):
             case = listing.cases[sample.index]
             files = find_case_files(case, self._make_finder())
             if files is None:
-                raise DataError("E341", "has lost its volume", where=case.where, fix="run again")
+                raise DataError(
+                    codes.INVALID_VOLUME, "has lost its volume", where=case.where, fix="run again"
+                )
             volume = read_case(files, list(patterns.values()), listing.labels)
             contoured[row] = volume.contoured | np.isin(names, self.complete)
             if case.structures:
                 contoured[row] &= np.isin(names, case.structures)
             if not contoured[row].any():
                 raise DataError(
-                    "E333",
+                    codes.INVALID_LABEL,
                     "the masks have none of the structures",
                     where=case.where,
                     fix="check the names in data.structures, or leave this patient out",
@@ -172,7 +177,7 @@ class Volumes(DataSource):
             problem = f"complete: {unknown[0]} is not one of the structures"
             fix = suggest_name(unknown[0], texts)
         if problem:
-            raise DataError("E333", problem, where="data.structures", fix=fix)
+            raise DataError(codes.INVALID_LABEL, problem, where="data.structures", fix=fix)
         return patterns
 
 
@@ -184,7 +189,7 @@ def require_volume_readers() -> None:
     """
     if not (find_spec("nibabel") and find_spec("highdicom")):
         raise DataError(
-            "E344",
+            codes.VOLUMES_EXTRA_MISSING,
             "reading volumes needs nibabel and highdicom",
             where="data.use",
             fix='pip install "p2pftl[volumes]"',
@@ -200,7 +205,7 @@ def _check_names(case: Case, structures: Sequence[str]) -> None:
     for name in case.structures:
         if name not in structures:
             raise DataError(
-                "E333",
+                codes.INVALID_LABEL,
                 f"{name} is not one of the structures",
                 where=case.where,
                 fix=suggest_name(name, structures),

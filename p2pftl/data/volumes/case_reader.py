@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.data.volumes.cases import Case
 from p2pftl.data.volumes.dicom_series import Series, read_segments, read_series, read_structures
 from p2pftl.data.volumes.grid import Affine, Array, allocate, reorient
@@ -71,7 +72,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> CaseFiles | None:
         return None
     if len(volumes) != 1:
         raise DataError(
-            "E341",
+            codes.INVALID_VOLUME,
             f"holds {len(volumes)} volumes, not one",
             where=case.where,
             fix="a volume is a DICOM series (data.series chooses among several), or in a folder"
@@ -84,7 +85,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> CaseFiles | None:
     }
     if not mask_files:
         raise DataError(
-            "E343",
+            codes.MISSING_MASK,
             "has no mask",
             where=case.where,
             fix="add a NIfTI, RTSTRUCT or DICOM SEG file, or leave this volume out",
@@ -152,7 +153,7 @@ def _read_nifti_structures(
     mask = reorient(new_numbers[voxels], affine, *grid)
     if mask is None:
         raise DataError(
-            "E342",
+            codes.MASK_MISMATCH,
             "the mask does not have the voxels of its volume",
             where=where,
             fix="export the mask on the voxels of the volume",
@@ -166,7 +167,7 @@ def _read_dicom_structures(
     """Read the structures in an RTSTRUCT or SEG file."""
     if series is None:
         raise DataError(
-            "E342",
+            codes.MASK_MISMATCH,
             f"the mask is a DICOM {kind}, but the volume is no DICOM series",
             where=where,
             fix="give the series to which the mask refers",

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.data.archives import find_archive
 from p2pftl.data.files import (
     check_regular_file,
@@ -91,7 +92,7 @@ def list_cases(path: str, table: str | None) -> CaseList:
     )
     if not folders:
         raise DataError(
-            "E301",
+            codes.DATA_NOT_FOUND,
             "holds no folders of patients",
             where=path,
             fix=f"make a folder for each patient, or a table {TABLE_COLUMNS}",
@@ -119,19 +120,23 @@ def _read_cases_table(table: str, root: Path) -> CaseList:
         image, mask = (resolve_cell_path(cells[key], root, where) for key in ("image", "mask"))
         if image in images:
             problem = f"this image is already in line {images[image]}"
-            raise DataError("E334", problem, where=where, fix="keep one of the lines")
+            raise DataError(
+                codes.INVALID_MANIFEST, problem, where=where, fix="keep one of the lines"
+            )
         images[image] = str(number)
         patient, site = cells.get("patient", ""), cells.get("site", "")
         if max(len(patient), len(site)) > TEXT_CAP:
             problem = f"patient or site has more than {TEXT_CAP} characters"
-            raise DataError("E334", problem, where=where)
+            raise DataError(codes.INVALID_MANIFEST, problem, where=where)
         split = parse_split(cells.get("split", ""), where)
         names = [name.strip() for name in cells.get("structures", "").split(";")]
         structures = tuple(name for name in names if name)
         patient = patient or f"image {number}"
         cases.append(Case(where, image, mask, patient, site, split, structures))
     if not cases:
-        raise DataError("E334", "has no images", where=table, fix="add lines below image,mask")
+        raise DataError(
+            codes.INVALID_MANIFEST, "has no images", where=table, fix="add lines below image,mask"
+        )
     findings = *content.findings, *content.check_patient_column()
     names_patients = any(cells.get("patient") for _, cells in content.lines)
     return CaseList(tuple(cases), {}, findings, names_patients)
@@ -158,7 +163,7 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
             name = _CHANNEL.sub("", file.name)
             cases.append(Case(where, file, root / masks / name, name, split=split))
     if not cases:
-        raise DataError("E301", "imagesTr holds no images", where=path)
+        raise DataError(codes.DATA_NOT_FOUND, "imagesTr holds no images", where=path)
     return CaseList(tuple(cases), labels)
 
 
@@ -185,4 +190,6 @@ def _read_nnunet_labels(file: Path, where: str) -> dict[str, int]:
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         pass
     # raised outside `except`, so that no file name is chained to it
-    raise problem or DataError("E334", fault, where=where, fix="give one number per structure")
+    raise problem or DataError(
+        codes.INVALID_MANIFEST, fault, where=where, fix="give one number per structure"
+    )

@@ -14,6 +14,7 @@ from pydicom import dcmread
 from pydicom.dataset import Dataset
 from pydicom.errors import InvalidDicomError
 
+from p2pftl import codes
 from p2pftl.data.dicom.folder import ListedSlice
 from p2pftl.data.dicom.pixels import PADDING_HU, read_hounsfield
 from p2pftl.data.dicom.slice_file import (
@@ -178,7 +179,9 @@ def read_structures(path: Path, series: Series, patterns: Patterns, where: str) 
             if contours and numbers:
                 found.add(numbers, _fill_contours(contours, series, where))
         return found
-    raise DataError("E343", "the contours are damaged", where=where, fix="export them again")
+    raise DataError(
+        codes.MISSING_MASK, "the contours are damaged", where=where, fix="export them again"
+    )
 
 
 def read_segments(path: Path, series: Series, patterns: Patterns, where: str) -> FoundStructures:
@@ -202,7 +205,7 @@ def read_segments(path: Path, series: Series, patterns: Patterns, where: str) ->
                 found.add(numbers, voxels > 0)
         return found
     raise DataError(
-        "E343",
+        codes.MISSING_MASK,
         "the segments are damaged, or not on the voxels of the series",
         where=where,
         fix="export them again",
@@ -218,7 +221,7 @@ def _check_references(dataset: Dataset, series: Series, where: str) -> None:
     references = _find_references(dataset)
     if references and series.uid not in references:
         raise DataError(
-            "E342",
+            codes.MASK_MISMATCH,
             "the mask refers to another series than the one beside it",
             where=where,
             fix="put each mask to its own series",
@@ -254,7 +257,7 @@ def _fill_contours(contours: Sequence[npt.NDArray[np.float64]], series: Series, 
         k = round(corners[:, 0].mean())
         if not 0 <= k < slices:
             raise DataError(
-                "E342",
+                codes.MASK_MISMATCH,
                 "has contours where the series has no slice",
                 where=where,
                 fix="give the whole series",

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.data.dicom.slice_file import silence_pydicom
 from p2pftl.data.files import check_regular_file
 from p2pftl.data.volumes.grid import Affine, Array
@@ -62,7 +63,7 @@ def read_nifti(path: Path, where: str) -> tuple[Array, Affine]:
             if voxels.dtype.kind in "iuf":
                 return voxels.astype(voxels.dtype.newbyteorder("="), copy=False), affine
     raise DataError(
-        "E330",
+        codes.UNREADABLE_IMAGE,
         "is no NIfTI file of one volume, or is damaged",
         where=where,
         fix="export it again",
@@ -87,6 +88,8 @@ def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine]:
     numbers = voxels.astype(np.uint8) if voxels.dtype != np.uint8 else voxels
     if not np.array_equal(numbers, voxels):
         raise DataError(
-            "E330", "is no mask: its voxels are not whole numbers from 0 to 255", where=where
+            codes.UNREADABLE_IMAGE,
+            "is no mask: its voxels are not whole numbers from 0 to 255",
+            where=where,
         )
     return numbers, affine

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.data.archives import explain_other_file, find_archive, stamp_file, unfold_archives
 from p2pftl.data.dicom.folder import (
     FolderReader,
@@ -38,10 +39,12 @@ MASK_KINDS = (NIFTI, "RTSTRUCT", "SEG")
 HASHED_BYTES = 2**20
 # names of the volume in a folder where it lies beside its masks
 IMAGE_NAME = re.compile(r"(?!.*(mask|seg|label))(ct|image|volume)([^a-z].*)?", re.IGNORECASE)
-_OTHER_FILE = Reason("E319", "left out: neither CT slices nor volumes nor masks")
-_NOT_MASKED = Reason("E329", "left out: no mask refers to their series")
-_BLANK = Reason("E332", "filled: every pixel has the same value, and is shown as air")
-_COPY = Reason("E305", "have the same images as others, and count as the same patient")
+_OTHER_FILE = Reason(codes.NOT_A_CT_SLICE, "left out: neither CT slices nor volumes nor masks")
+_NOT_MASKED = Reason(codes.SERIES_SELECTION, "left out: no mask refers to their series")
+_BLANK = Reason(codes.CONSTANT_IMAGE, "filled: every pixel has the same value, and is shown as air")
+_COPY = Reason(
+    codes.DUPLICATE_IMAGE, "have the same images as others, and count as the same patient"
+)
 
 
 @dataclass(frozen=True)
@@ -113,7 +116,9 @@ class VolumeFinder(FolderReader):
         unclear = []  # such as a slice that is cut short: `read_headers` tells what is wrong
         for path, kind in kinds.items():
             if find_archive(path) and path.name.lower().endswith((".nii", ".nii.gz")):
-                error = DataError("E330", "is NIfTI in a zip file", where=where, fix="unpack it")
+                error = DataError(
+                    codes.UNREADABLE_IMAGE, "is NIfTI in a zip file", where=where, fix="unpack it"
+                )
                 self.file_omissions.append(explain_omission(error, self.broken))
             elif not kind.name and claims_to_be_dicom(path):
                 unclear.append(path)
@@ -163,9 +168,9 @@ class VolumeFinder(FolderReader):
         if fingerprints:
             self.changes += changes
         else:
-            self.slice_omissions += [Reason("E332", "left out: their series is blank")] * len(
-                changes
-            )
+            self.slice_omissions += [
+                Reason(codes.CONSTANT_IMAGE, "left out: their series is blank")
+            ] * len(changes)
         return fingerprints
 
     def group_patients(
@@ -208,7 +213,7 @@ class VolumeFinder(FolderReader):
             if voxels.min() >= 0:
                 problem = "the first NIfTI volume has no value below 0, so no air"
                 fix = "if it holds HU + 1024, add 1024 to the centre of data.window"
-                self.findings.append(Finding("E325", f"{problem}; {fix}"))
+                self.findings.append(Finding(codes.IMPLAUSIBLE_HU, f"{problem}; {fix}"))
 
     def list_notes(self) -> tuple[str, ...]:
         """Return all that was left out, changed, guessed or is in doubt."""
@@ -228,14 +233,14 @@ class VolumeFinder(FolderReader):
             unique = {
                 (s.header.instance or id(s), s.header.frame, s.header.corner): s for s in group
             }
-            copies = [Reason("E305", "left out: copies of other slices")] * (
+            copies = [Reason(codes.DUPLICATE_IMAGE, "left out: copies of other slices")] * (
                 len(group) - len(unique)
             )
             self.slice_omissions += copies
             ordered = tuple(sorted(unique.values(), key=lambda s: s.header.position or 0.0))
             if fault := find_series_fault([entry.header for entry in ordered]):
                 fix = "remove that series, choose another by data.series, or set broken: skip"
-                error = DataError("E341", fault, where=where, fix=fix)
+                error = DataError(codes.INVALID_VOLUME, fault, where=where, fix=fix)
                 self.slice_omissions += [explain_omission(error, self.broken)] * len(ordered)
             else:
                 volumes.append(ordered)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cosine_similarity, kl_div, log_softmax
 
+from p2pftl import codes
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
@@ -127,7 +128,7 @@ def fit_with_distillation(
     if not np.isfinite(vector).all():
         _, twin, round = student.key
         raise FitDiverged(
-            "E340",
+            codes.TRAINING_DIVERGED,
             f"{twin}, round {round}: the peer model diverged",
             fix="lower the learning rate",
         )

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
+from p2pftl import codes
 from p2pftl.errors import P2pftlError, ScenarioError, suggest_name
 from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec
 from p2pftl.learning.networks.backbones import IMAGENET_MEAN, IMAGENET_STD, build_network
@@ -190,14 +191,14 @@ class CustomModel(Model):
             shapes = ", ".join(str(list(part.shape)) for part in iterate_tensors(outputs))
             first = next(iter(outputs)) if isinstance(outputs, Mapping) else 0
             raise ScenarioError(
-                "E140",
+                codes.USER_CODE_FAILED,
                 f"returns several outputs: {shapes}",
                 fix=f"choose the one with the scores of the classes, for example output: {first}",
             )
         logits, expected = self._select_output(outputs), [len(images), classes]
         if list(logits.shape) != expected:
             raise ScenarioError(
-                "E140",
+                codes.USER_CODE_FAILED,
                 f"returns {list(logits.shape)} for {len(images)} images, but the data have"
                 f" {classes} classes, so it must be {expected}",
                 fix=f"give the network {classes} outputs",
@@ -252,10 +253,12 @@ def check_embeddings(spec: ModelSpec, classes: int) -> None:
     """
     if spec.backbone == "squeezenet1_1" and spec.embedding == "last":
         problem = "this policy needs a network that ends in a linear layer, not in a ReLU"
-        raise ScenarioError("E128", problem, where="knowledge", fix="use squeezenet1_1_linear")
+        raise ScenarioError(
+            codes.CONFLICTING_SETTINGS, problem, where="knowledge", fix="use squeezenet1_1_linear"
+        )
     if isinstance(spec, CustomModelSpec) and not _inspect_custom_model(spec, classes)[1]:
         raise ScenarioError(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             "this policy needs a network whose output is that of a linear layer, and"
             f" {spec.backbone} has another one",
             where="knowledge",
@@ -283,11 +286,11 @@ def _build_module(spec: CustomModelSpec, classes: int) -> nn.Module:
     except TypeError as error:
         allowed = ", ".join(key for key in parameters if key not in ("args", "kwargs"))
         fix = f"its arguments are: {allowed or 'none'}"
-        raise ScenarioError("E140", str(error), fix=fix) from None
+        raise ScenarioError(codes.USER_CODE_FAILED, str(error), fix=fix) from None
     network = build(**arguments)
     if not isinstance(network, nn.Module):
         raise ScenarioError(
-            "E140",
+            codes.USER_CODE_FAILED,
             f"returns {type(network).__name__}, not a torch.nn.Module",
             fix="name a class of networks, or a function that returns one",
         )
@@ -307,18 +310,22 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
     except ImportError as error:
         text = " ".join(str(error).split())
         raise ScenarioError(
-            "E139", f"cannot be imported: {text}", fix="install the package that contains it"
+            codes.USER_CODE_NOT_LOADED,
+            f"cannot be imported: {text}",
+            fix="install the package that contains it",
         ) from None
     found: object = getattr(module, name, None)
     if not callable(found):
         names = [key for key, value in vars(module).items() if callable(value) and key[0] != "_"]
-        raise ScenarioError("E126", f"{module_name} has no {name}", fix=suggest_name(name, names))
+        raise ScenarioError(
+            codes.UNKNOWN_POLICY, f"{module_name} has no {name}", fix=suggest_name(name, names)
+        )
     if spec.file is None:
         # A scenario alone must not be able to run any function, such as torch.load.
         result = found if isinstance(found, type) else get_type_hints(found).get("return")
         if not (isinstance(result, type) and issubclass(result, nn.Module)):
             raise ScenarioError(
-                "E140",
+                codes.USER_CODE_FAILED,
                 "neither a class of networks nor a function that says it returns one",
                 fix="annotate it with -> nn.Module, or call it in a file beside the scenario",
             )
@@ -389,7 +396,7 @@ def _explain_errors(spec: CustomModelSpec, fix: str) -> Iterator[None]:
     except (Exception, SystemExit) as error:
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
         raise ScenarioError(
-            "E140",
+            codes.USER_CODE_FAILED,
             f"{type(error).__name__}{_find_line(spec, error)}: {text}",
             where=_describe_place(spec),
             fix=fix,
@@ -452,7 +459,7 @@ def build_task_network(
                 whole = "the whole image" if answer.dim() == 2 else "each pixel"
                 fix = f"choose a network that answers for {whole}"
             raise ScenarioError(
-                "E140",
+                codes.USER_CODE_FAILED,
                 f"returns {shapes or type(output).__name__} for images {list(example.shape)}, but"
                 f" the task needs {list(answer.shape)}",
                 fix=fix,

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.conv import _ConvNd
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.params import ParameterLayout, TensorKind, Vector
 
@@ -327,7 +328,7 @@ def _trace_module(module: nn.Module, example: Sequence[Tensor]) -> _Trace:
             same_object, value = before.get(name, (None, buffer))
             if buffer is not same_object:
                 raise ScenarioError(
-                    "E118",
+                    codes.OUT_OF_RANGE,
                     f"the forward pass replaces the buffer {name}",
                     fix=f"change it in place: self.{name}.copy_(...)",
                 )
@@ -352,7 +353,7 @@ def _cut_layers(module: nn.Module, trace: _Trace, layers: Sequence[str]) -> list
             if name not in positions:
                 names = [path for path, _ in module.named_children()]
                 raise ScenarioError(
-                    "E118",
+                    codes.OUT_OF_RANGE,
                     f"layers: no module {name} in the network",
                     fix=suggest_name(name, names),
                 )
@@ -360,7 +361,7 @@ def _cut_layers(module: nn.Module, trace: _Trace, layers: Sequence[str]) -> list
         cuts = [positions[name] for name in order]
         if order != list(layers) or len(set(cuts)) < len(cuts):
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 "layers: not in the order in which the forward pass uses them",
                 fix=f"write [{', '.join(order)}]",
             )
@@ -389,14 +390,14 @@ def _build_layout(module: nn.Module, trace: _Trace, cuts: Sequence[int]) -> Para
         if parameter.requires_grad:
             if parameter.is_complex():
                 raise ScenarioError(
-                    "E118",
+                    codes.OUT_OF_RANGE,
                     f"the parameter {name} has complex numbers",
                     fix="keep it as real ones, and use torch.view_as_complex in the forward pass",
                 )
             shapes[name] = tuple(parameter.shape)
             kinds[name] = "norm" if name.rpartition(".")[0] in norms else "weight"
     if not kinds:
-        raise ScenarioError("E118", "the network has no parameters to train")
+        raise ScenarioError(codes.OUT_OF_RANGE, "the network has no parameters to train")
     for name, buffer in module.named_buffers():
         varies = name in trace.changed or name.rpartition(".")[0] in norms
         if varies and buffer.is_floating_point():

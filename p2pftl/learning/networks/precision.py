@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import torch
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Backbone, Compute, Device, Precision
 
@@ -74,7 +75,7 @@ def choose_device(compute: Compute) -> Device:
     available = torch.cuda.is_available()
     if compute.device == "cuda" and not available:
         raise ScenarioError(
-            "E138",
+            codes.NO_GPU,
             "there is no GPU that torch can use",
             where="compute.device = cuda",
             fix="use auto or cpu",

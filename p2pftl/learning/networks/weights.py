@@ -10,6 +10,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.learning.config import ModelSpec
 
@@ -64,7 +65,7 @@ def load_pretrained_weights(
     broken = [name for name, tensor in values.items() if not bool(torch.isfinite(tensor).all())]
     if broken:
         raise ScenarioError(
-            "E127",
+            codes.INVALID_WEIGHTS,
             f"values that are not finite: {_shorten_names(broken)}",
             where=where,
             fix="use an intact file",
@@ -78,13 +79,13 @@ def _from_file(path: Path, where: str) -> dict[str, Tensor]:
     if not path.is_file():
         others = [other.name for other in path.parent.glob("*.safetensors")]
         fix = suggest_name(path.name, others) if others else "give the path of a .safetensors file"
-        raise ScenarioError("E127", "no such file", where=where, fix=fix)
+        raise ScenarioError(codes.INVALID_WEIGHTS, "no such file", where=where, fix=fix)
     try:
         with safe_open(path, framework="pt") as file:
             return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a mapping)
     except (OSError, SafetensorError):
         raise ScenarioError(
-            "E127",
+            codes.INVALID_WEIGHTS,
             "not a readable safetensors file",
             where=where,
             fix="save it again with safetensors",
@@ -95,7 +96,7 @@ def _from_torchvision(spec: ModelSpec, where: str) -> dict[str, Tensor]:
     file_hint = "give the path of a .safetensors file, or null"
     if spec.backbone == "compact":
         raise ScenarioError(
-            "E127",
+            codes.INVALID_WEIGHTS,
             "torchvision has no weights for the backbone compact",
             where=where,
             fix=file_hint,
@@ -106,7 +107,7 @@ def _from_torchvision(spec: ModelSpec, where: str) -> dict[str, Tensor]:
     if spec.weights not in members:
         fix = f"{suggest_name(str(spec.weights), members)}; or {file_hint}"
         raise ScenarioError(
-            "E127",
+            codes.INVALID_WEIGHTS,
             f"neither a .safetensors file nor torchvision weights of {spec.backbone}",
             where=where,
             fix=fix,
@@ -117,7 +118,10 @@ def _from_torchvision(spec: ModelSpec, where: str) -> dict[str, Tensor]:
         )
     except (OSError, RuntimeError):
         raise ScenarioError(
-            "E127", "the download is incomplete or failed", where=where, fix=file_hint
+            codes.INVALID_WEIGHTS,
+            "the download is incomplete or failed",
+            where=where,
+            fix=file_hint,
         ) from None
     # Its files for densenet are older than its names of the layers.
     return {re.sub(_OLD_DENSENET_NAME, r"\1\2", name): state[name] for name in state}
@@ -144,7 +148,7 @@ def _check_weights_match(
         complaints.append(f"not floating point {_shorten_names(integers)}")
     if complaints:
         raise ScenarioError(
-            "E127",
+            codes.INVALID_WEIGHTS,
             f"not weights of {network}: {'; '.join(complaints)}",
             where=where,
             fix="choose the network that they belong to, or other weights",

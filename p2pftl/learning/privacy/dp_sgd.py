@@ -19,6 +19,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import Recipe
@@ -175,14 +176,16 @@ class PrivateFit:
         fixed = layout.ranges(set(layout.names) - set(trained))
         if gather_ranges(vector, fixed).tobytes() != gather_ranges(start, fixed).tobytes():
             raise ScenarioError(
-                "E167",
+                codes.DP_UNSUPPORTED_NETWORK,
                 "the network changes a buffer even in evaluation mode, and no noise covers that",
                 where="privacy",
                 fix="let it change buffers only `if self.training`",
             )
         if not np.isfinite(vector).all():
             problem = f"{twin}, round {round}: the weights are not finite at learning rate {rate:g}"
-            raise FitDiverged("E340", problem, fix=f"lower it, for example to {rate / 10:g}")
+            raise FitDiverged(
+                codes.TRAINING_DIVERGED, problem, fix=f"lower it, for example to {rate / 10:g}"
+            )
 
 
 class UnitGradients:

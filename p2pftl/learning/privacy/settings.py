@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from annotated_types import Gt, Interval, Le, Lt
 
+from p2pftl import codes
 from p2pftl.data.cohort import Sample
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.batching import iterate_batches
@@ -51,7 +52,9 @@ class Privacy:
         """
         if self.epsilon is None and self.noise is None:
             problem = "neither epsilon nor noise is given"
-            raise ScenarioError("E129", problem, fix="for example privacy: {epsilon: 8}")
+            raise ScenarioError(
+                codes.INVALID_PRIVACY_BUDGET, problem, fix="for example privacy: {epsilon: 8}"
+            )
 
 
 @dataclass(frozen=True)

@@ -22,6 +22,7 @@ from annotated_types import Interval
 from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.params import Ranges, Vector
 from p2pftl.protocol.interfaces import DecodedPayload
@@ -126,12 +127,12 @@ def unpack_members(payload: bytes, everyone: Sequence[str]) -> tuple[ViewMember,
     """
     count, rest = divmod(len(payload), MEMBER_FORMAT.size)
     if rest or not 0 < count <= MAX_MEMBERS:
-        raise FrameError("E430", "a view of an impossible length")
+        raise FrameError(codes.INVALID_SECURE_VIEW, "a view of an impossible length")
     places, nonces, weights = zip(*MEMBER_FORMAT.iter_unpack(payload), strict=True)
     if list(places) != sorted(set(places)) or places[-1] >= len(everyone):
-        raise FrameError("E430", "a view with unknown or repeated twins")
+        raise FrameError(codes.INVALID_SECURE_VIEW, "a view with unknown or repeated twins")
     if not all(0 < weight <= 1 for weight in weights) or math.fsum(weights) > 1 + 1e-9:
-        raise FrameError("E430", "a view with impossible weights")
+        raise FrameError(codes.INVALID_SECURE_VIEW, "a view with impossible weights")
     return tuple(map(ViewMember, (everyone[place] for place in places), nonces, weights))
 
 

@@ -19,6 +19,7 @@ import numpy.typing as npt
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.protocol.security.keys import KEY_BYTES, ParticipantKeys
 from p2pftl.protocol.transport.buffer_pool import BufferPool
@@ -73,7 +74,7 @@ class FrameSealer:
                 _PAYLOAD_NONCE, frame.payload.data, None, payload.data
             )
         except (InvalidTag, ValueError, struct.error):
-            raise FrameError("E411", "its seal is broken") from None
+            raise FrameError(codes.DECRYPTION_FAILED, "its seal is broken") from None
         signed = content[_SEALED_PREFIX.size :]
         payload.flags.writeable = False
         return Frame(signed[length:], payload, signed[:length])

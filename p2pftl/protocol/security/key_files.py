@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives import serialization as pem
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.protocol.security.keys import (
@@ -52,7 +53,7 @@ class KeyFolder(KeyStore):
         private = read_private_keys(self.folder, name)
         if private.derive_public_keys() != self.ring.public[name]:
             raise UsageError(
-                "E608",
+                codes.INVALID_KEY_FILE,
                 f"does not belong to {name}{PUBLIC_SUFFIX}",
                 where=str(self.folder / f"{name}{PRIVATE_SUFFIX}"),
                 fix="use the two files that p2pftl keys made together",
@@ -72,7 +73,9 @@ def open_key_folder(folder: Path, names: Iterable[str]) -> KeyFolder:
         for key in (keys.signing, keys.exchange):
             if owners.setdefault(key, name) != name:
                 problem = f"{owners[key]} and {name} have the same key"
-                raise UsageError("E608", problem, where=str(folder), fix=_suggest(folder, name))
+                raise UsageError(
+                    codes.INVALID_KEY_FILE, problem, where=str(folder), fix=_suggest(folder, name)
+                )
     return KeyFolder(KeyRing(public), folder=folder)
 
 
@@ -141,7 +144,9 @@ def check_permissions(path: Path, widest: int = 0o600) -> None:
     mode = stat.S_IMODE(os.stat(path).st_mode)
     if mode & 0o066 & ~widest:
         problem = f"is open to other users (mode {mode:03o})"
-        raise UsageError("E608", problem, where=str(path), fix=f"chmod {widest:03o} {path}")
+        raise UsageError(
+            codes.INVALID_KEY_FILE, problem, where=str(path), fix=f"chmod {widest:03o} {path}"
+        )
 
 
 def _read_blocks(path: Path, name: str, widest: int) -> list[bytes]:
@@ -154,12 +159,14 @@ def _read_blocks(path: Path, name: str, widest: int) -> list[bytes]:
     except OSError as error:
         problem = f"the key of {name} cannot be read: {os.strerror(error.errno or 0).lower()}"
         fix = f"copy it there, or {_suggest(path.parent, name)}"
-        raise UsageError("E608", problem, where=str(path), fix=fix) from None
+        raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(path), fix=fix) from None
 
 
 def _build_format_error(path: Path, name: str) -> UsageError:
     problem = "must hold an Ed25519 key and then an X25519 key, in PEM format without a password"
-    return UsageError("E608", problem, where=str(path), fix=_suggest(path.parent, name))
+    return UsageError(
+        codes.INVALID_KEY_FILE, problem, where=str(path), fix=_suggest(path.parent, name)
+    )
 
 
 def _suggest(folder: Path, name: str) -> str:

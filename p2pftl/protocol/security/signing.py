@@ -15,6 +15,7 @@ from dataclasses import replace
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.protocol.security.encryption import FrameSealer
 from p2pftl.protocol.security.keys import SIGNATURE_BYTES, ParticipantKeys
@@ -76,12 +77,14 @@ class FrameSigner:
             FrameError: E419 if it did not, or in another run
         """
         if len(frame.signature) < _SIGNATURE.size:
-            raise FrameError("E419", "it is not signed")
+            raise FrameError(codes.INVALID_SIGNATURE, "it is not signed")
         round, signature = _SIGNATURE.unpack_from(frame.signature)
         digest = _hash_head(frame.head, frame.signature[_SIGNATURE.size :])
         proof = RoundProof(sender, round, digest, signature)
         if not self.keys.is_signed_by(sender, proof.content, signature):
-            raise FrameError("E419", "its signature is not that of its sender in this run")
+            raise FrameError(
+                codes.INVALID_SIGNATURE, "its signature is not that of its sender in this run"
+            )
         self._add_proof(proof)
         return proof.round
 
@@ -97,7 +100,7 @@ class FrameSigner:
             if proof.signer not in self.twins or not self.keys.is_signed_by(
                 proof.signer, proof.content, proof.signature
             ):
-                raise FrameError("E423", "the proof of its round is forged")
+                raise FrameError(codes.INVALID_ROUND, "the proof of its round is forged")
             self.proofs.add(proof)
 
     def _add_proof(self, proof: RoundProof) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.params import count_elements
 from p2pftl.protocol.interfaces import DecodedPayload
@@ -103,12 +104,12 @@ class Mailbox:
         header = read_frame_header(head, payload, self.expectation, payload_hash, signer)
         known = self.incarnations.get(header.sender, 0)
         if header.incarnation < known:
-            raise FrameError("E408", "from before the sender was revived")
+            raise FrameError(codes.OLD_INCARNATION, "from before the sender was revived")
         seen = SeenFrames()
         if header.incarnation == known:
             seen = self.seen.get(header.sender, seen)
         if header.seq in seen:
-            raise FrameError("E407", "duplicate")
+            raise FrameError(codes.DUPLICATE_MESSAGE, "duplicate")
         if header.withheld:
             decoded = EMPTY_DECODED_PAYLOAD
         else:
@@ -134,7 +135,7 @@ class Mailbox:
                 self.waiting[position] = replace(
                     first, header=header, payload=EMPTY_DECODED_PAYLOAD
                 )
-                raise FrameError("E418", "a second update for the same round")
+                raise FrameError(codes.SECOND_UPDATE, "a second update for the same round")
 
     def store(self, update: ReceivedUpdate, *, keep_older: bool) -> None:
         """Keep `update` until it is merged.

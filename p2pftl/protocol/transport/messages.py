@@ -22,6 +22,7 @@ import msgpack
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.params import ParameterLayout, Ranges, count_elements
 from p2pftl.protocol.interfaces import FINGERPRINT_LENGTH, LIFECYCLES, Codec, DeviceStatus
@@ -50,8 +51,26 @@ HEADER_INTEGER_RANGES: Mapping[str, range] = {
 }
 
 DISHONEST_CODES = frozenset(
-    {"E402", "E403", "E404", "E412", "E413", "E414", "E415", "E417", "E418"}
-    | {"E420", "E421", "E422", "E423", "E424", "E425", "E430"}
+    {
+        codes.NOT_A_MESSAGE,
+        codes.PROTOCOL_VERSION,
+        codes.MESSAGE_TOO_LARGE,
+        codes.INVALID_MESSAGE_HEADER,
+        codes.MODEL_MISMATCH,
+        codes.INVALID_PAYLOAD,
+        codes.NON_FINITE_VALUES,
+        codes.INVALID_SAMPLE_COUNT,
+        codes.SECOND_UPDATE,
+    }
+    | {
+        codes.IMPERSONATION,
+        codes.FORBIDDEN_MESSAGE_KIND,
+        codes.NOT_A_NEIGHBOUR,
+        codes.INVALID_ROUND,
+        codes.NEGATIVE_VARIANCE,
+        codes.IMPLAUSIBLE_HEADER,
+        codes.INVALID_SECURE_VIEW,
+    }
 )
 """Refusals that an honest sender never causes, however bad its link: it signed what was refused.
 
@@ -174,7 +193,9 @@ def pack_frame_header(header: FrameHeader, payload: npt.NDArray[np.uint8]) -> by
     """Return prefix and header for `payload`, whose hash must be `header.sha256`."""
     body: bytes = msgpack.packb(header_to_dict(header), use_bin_type=True)
     if len(body) > MAX_HEADER_BYTES:
-        raise FrameError("E404", f"header of {len(body)} bytes, at most {MAX_HEADER_BYTES}")
+        raise FrameError(
+            codes.MESSAGE_TOO_LARGE, f"header of {len(body)} bytes, at most {MAX_HEADER_BYTES}"
+        )
     return FRAME_PREFIX.pack(FRAME_MAGIC, FRAME_VERSION, len(body), payload.nbytes) + body
 
 
@@ -216,37 +237,37 @@ def read_frame_header(
     if signer is not None and header.sender != signer:
         # only a known name is repeated: the header's text must not reach logs and terminals
         name = header.sender if header.sender in expectation.peers else "no participant"
-        raise FrameError("E420", f"{signer} signed it, but used the name of {name}")
+        raise FrameError(codes.IMPERSONATION, f"{signer} signed it, but used the name of {name}")
     if header.run != expectation.run or header.receiver != expectation.me:
-        raise FrameError("E410", "addressed to another run or receiver")
+        raise FrameError(codes.WRONG_RECIPIENT, "addressed to another run or receiver")
     if header.sender == expectation.me or header.sender not in expectation.peers:
-        raise FrameError("E405", "sender is not a peer")
+        raise FrameError(codes.UNKNOWN_SENDER, "sender is not a peer")
     if header.kind not in expectation.codecs:
-        raise FrameError("E412", "a kind of frame that this run does not use")
+        raise FrameError(codes.INVALID_MESSAGE_HEADER, "a kind of frame that this run does not use")
     if header.codec != type(expectation.codecs[header.kind]).__name__:
-        raise FrameError("E414", "another codec")
+        raise FrameError(codes.INVALID_PAYLOAD, "another codec")
     if header.layout != expectation.layout.digest:
-        raise FrameError("E413", "tensors of another model")
+        raise FrameError(codes.MODEL_MISMATCH, "tensors of another model")
     is_empty = header.device_status.quality == 0 and payload.nbytes == 0
     if not (header.withheld and header.kind != "answer" and is_empty):
         _check_ranges(header.ranges, expectation.layout.size)
     if (payload_hash or hashlib.sha256(payload).digest()) != header.sha256:
-        raise FrameError("E406", "payload does not match its hash")
+        raise FrameError(codes.HASH_MISMATCH, "payload does not match its hash")
     return header
 
 
 def _parse_frame(head: bytes, payload: memoryview, payload_cap: int) -> FrameHeader:
     if len(head) < FRAME_PREFIX.size:
-        raise FrameError("E401", f"{len(head)} bytes, at least {FRAME_PREFIX.size}")
+        raise FrameError(codes.LENGTH_MISMATCH, f"{len(head)} bytes, at least {FRAME_PREFIX.size}")
     magic, version, header_length, payload_length = FRAME_PREFIX.unpack_from(head)
     if magic != FRAME_MAGIC:
-        raise FrameError("E402", "not a frame")
+        raise FrameError(codes.NOT_A_MESSAGE, "not a frame")
     if version != FRAME_VERSION:
-        raise FrameError("E403", f"version {version}, this is {FRAME_VERSION}")
+        raise FrameError(codes.PROTOCOL_VERSION, f"version {version}, this is {FRAME_VERSION}")
     if header_length > MAX_HEADER_BYTES or payload_length > payload_cap:
-        raise FrameError("E404", "longer than this model's frames can be")
+        raise FrameError(codes.MESSAGE_TOO_LARGE, "longer than this model's frames can be")
     if len(head) != FRAME_PREFIX.size + header_length or payload.nbytes != payload_length:
-        raise FrameError("E401", "shorter or longer than it says")
+        raise FrameError(codes.LENGTH_MISMATCH, "shorter or longer than it says")
     return _build_frame_header(_unpack_header(head[FRAME_PREFIX.size :]))
 
 
@@ -267,34 +288,36 @@ def _unpack_header(body: bytes) -> Mapping[str, Any]:
     except FrameError:
         raise
     except Exception as error:
-        raise FrameError("E412", "header is not valid msgpack") from error
+        raise FrameError(codes.INVALID_MESSAGE_HEADER, "header is not valid msgpack") from error
     if not isinstance(content, dict):
-        raise FrameError("E412", "header is not a map")
+        raise FrameError(codes.INVALID_MESSAGE_HEADER, "header is not a map")
     return content
 
 
 def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     content = dict(pairs)
     if len(content) != len(pairs):
-        raise FrameError("E412", "duplicate key in the header")
+        raise FrameError(codes.INVALID_MESSAGE_HEADER, "duplicate key in the header")
     return content
 
 
 def _build_frame_header(content: Mapping[str, Any]) -> FrameHeader:
     if content.keys() != _HEADER_TYPES.keys():
-        raise FrameError("E412", "unknown or missing key in the header")
+        raise FrameError(codes.INVALID_MESSAGE_HEADER, "unknown or missing key in the header")
     for name, kind in _HEADER_TYPES.items():
         value = content[name]
         if type(value) is not kind or (kind is float and not _is_plausible_number(name, value)):
-            raise FrameError("E412", f"header key {name} has an impossible value")
+            raise FrameError(
+                codes.INVALID_MESSAGE_HEADER, f"header key {name} has an impossible value"
+            )
     device_status = _parse_device_status(content["device_status"])
     header = FrameHeader(**{**content, "device_status": device_status})
     if header.kind not in FRAME_KINDS or not all(
         content[name] in allowed for name, allowed in HEADER_INTEGER_RANGES.items()
     ):
-        raise FrameError("E412", "impossible value in the header")
+        raise FrameError(codes.INVALID_MESSAGE_HEADER, "impossible value in the header")
     if not 1 <= header.samples <= 10**9:
-        raise FrameError("E417", "impossible number of samples")
+        raise FrameError(codes.INVALID_SAMPLE_COUNT, "impossible number of samples")
     return header
 
 
@@ -304,7 +327,9 @@ def _parse_device_status(values: tuple[Any, ...]) -> DeviceStatus:
     So a sender has no room for serial numbers, dates, counts or free text.
     """
     if len(values) != 4:
-        raise FrameError("E412", "header key device_status has an impossible value")
+        raise FrameError(
+            codes.INVALID_MESSAGE_HEADER, "header key device_status has an impossible value"
+        )
     fingerprint, quality, lifecycle, kernel_group = values
     valid_fingerprint = (
         type(fingerprint) is tuple
@@ -321,7 +346,9 @@ def _parse_device_status(values: tuple[Any, ...]) -> DeviceStatus:
         and kernel_group.islower()
     )
     if not (valid_fingerprint and valid_quality and valid_lifecycle and valid_kernel_group):
-        raise FrameError("E412", "header key device_status has an impossible value")
+        raise FrameError(
+            codes.INVALID_MESSAGE_HEADER, "header key device_status has an impossible value"
+        )
     return DeviceStatus(fingerprint, quality, lifecycle, kernel_group)
 
 
@@ -335,10 +362,10 @@ def _check_ranges(ranges: Ranges, size: int) -> None:
         if not (
             isinstance(pair, tuple) and len(pair) == 2 and all(type(edge) is int for edge in pair)
         ):
-            raise FrameError("E413", "tensor ranges are malformed")
+            raise FrameError(codes.MODEL_MISMATCH, "tensor ranges are malformed")
         start, stop = pair
         if not previous_stop <= start < stop <= size:
-            raise FrameError("E413", "tensor ranges overlap or leave the model")
+            raise FrameError(codes.MODEL_MISMATCH, "tensor ranges overlap or leave the model")
         previous_stop = stop
     if count_elements(ranges) == 0:
-        raise FrameError("E413", "no tensors")
+        raise FrameError(codes.MODEL_MISMATCH, "no tensors")

@@ -10,6 +10,7 @@ import struct
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 
 _PROOF = struct.Struct(">Q32s64s")
@@ -49,7 +50,7 @@ class RoundProof:
             FrameError: E423 if it is too short
         """
         if len(packed) <= _PROOF.size:
-            raise FrameError("E423", "the proof of its round is malformed")
+            raise FrameError(codes.INVALID_ROUND, "the proof of its round is malformed")
         return cls(packed[_PROOF.size :].decode(errors="replace"), *_PROOF.unpack_from(packed))
 
 
@@ -69,7 +70,7 @@ def unpack_proofs(packed: bytes, most: int) -> list[RoundProof]:
     while packed:
         end = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES], "big")
         if end > len(packed) or len(proofs) == most:
-            raise FrameError("E423", "the proof of its round is malformed")
+            raise FrameError(codes.INVALID_ROUND, "the proof of its round is malformed")
         proofs.append(RoundProof.from_bytes(packed[_LENGTH_BYTES:end]))
         packed = packed[end:]
     return proofs

@@ -7,6 +7,7 @@ from functools import lru_cache
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.errors import FrameError
 from p2pftl.params import ParameterLayout, Ranges, Vector, gather_ranges
 from p2pftl.protocol.interfaces import DecodedPayload
@@ -26,8 +27,8 @@ def check_magnitudes(vector: Vector) -> None:
         chunk = vector[start : start + CHECK_CHUNK]
         if not (chunk.min() >= -MAX_VALUE and chunk.max() <= MAX_VALUE):  # NaN fails, too
             if not np.isfinite(vector).all():
-                raise FrameError("E415", "not a finite number among the values")
-            raise FrameError("E416", f"a value beyond {MAX_VALUE:g}")
+                raise FrameError(codes.NON_FINITE_VALUES, "not a finite number among the values")
+            raise FrameError(codes.VALUES_TOO_LARGE, f"a value beyond {MAX_VALUE:g}")
 
 
 def check_variances(payload: DecodedPayload, layout: ParameterLayout, ranges: Ranges) -> None:
@@ -40,7 +41,7 @@ def check_variances(payload: DecodedPayload, layout: ParameterLayout, ranges: Ra
     if len(where) and payload.positions is not None:
         where = np.flatnonzero(np.isin(payload.positions, where))
     if len(where) and len(payload.values) and payload.values[where].min() < 0:
-        raise FrameError("E424", "a running variance below zero")
+        raise FrameError(codes.NEGATIVE_VARIANCE, "a running variance below zero")
 
 
 def clip_variances(vector: Vector, layout: ParameterLayout, ranges: Ranges) -> Vector:

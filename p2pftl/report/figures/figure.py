@@ -13,6 +13,7 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.errors import UsageError
 
@@ -110,7 +111,7 @@ class Figure:
         kind = file.suffix.lower().removeprefix(".")
         if kind not in FORMATS:
             raise UsageError(
-                "E613",
+                codes.INVALID_OPTIONS,
                 f"a figure cannot be saved as {file.suffix or 'a file without suffix'}",
                 where=str(file),
                 fix="end it with .pdf, .svg, .png or .csv",
@@ -121,7 +122,7 @@ class Figure:
             write_atomically(file, content)
         except OSError as error:
             raise UsageError(
-                "E510",
+                codes.OUTPUT_NOT_WRITABLE,
                 f"cannot be written (errno {error.errno})",
                 where=str(file),
                 fix="choose another folder",
@@ -141,7 +142,7 @@ class Figure:
         width = own_width if width is None else width
         if not MIN_WIDTH <= width <= MAX_WIDTH:
             fix = f"give millimetres, from {MIN_WIDTH} to {MAX_WIDTH}"
-            raise UsageError("E613", f"a figure cannot be {width:g} wide", fix=fix)
+            raise UsageError(codes.INVALID_OPTIONS, f"a figure cannot be {width:g} wide", fix=fix)
         with _use_style():
             from matplotlib.backends.backend_agg import FigureCanvasAgg
             from matplotlib.figure import Figure as MatplotlibFigure
@@ -199,7 +200,7 @@ def _use_style() -> AbstractContextManager[None]:
         from matplotlib import style
     except ImportError:
         raise UsageError(
-            "E620",
+            codes.CANNOT_USE_MODEL,
             "drawing figures needs matplotlib",
             fix='pip install "p2pftl[figures]"; CSV is written without it',
         ) from None

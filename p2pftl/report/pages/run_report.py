@@ -7,6 +7,7 @@ import re
 from importlib.resources import files
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import CheckpointError
 from p2pftl.report.html import escape_text, make_tag
@@ -94,7 +95,7 @@ def write_run_report(run: Path) -> Path:
         write_atomically(target, render_html_page(title, "\n".join(parts)), mode=0o600)
     except OSError as error:
         raise CheckpointError(
-            "E510",
+            codes.OUTPUT_NOT_WRITABLE,
             "the report cannot be written",
             where=str(target),
             fix="is the folder yours and the disk not full?",

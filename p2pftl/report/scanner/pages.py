@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.report.html import make_tag
@@ -79,7 +80,7 @@ def write_scanner_pages(
             problems.append(f"{name} cannot be written (errno {failure.errno})")
     if problems:
         fix = "is the folder yours and the disk not full?"
-        raise UsageError("E510", problems[0], where=folder.name, fix=fix)
+        raise UsageError(codes.OUTPUT_NOT_WRITABLE, problems[0], where=folder.name, fix=fix)
     return folder / OVERVIEW_FILE
 
 

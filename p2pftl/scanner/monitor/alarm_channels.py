@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from p2pftl import codes
 from p2pftl.errors import UsageError
 from p2pftl.scanner.monitor.alarms import Alarm
 
@@ -60,7 +61,7 @@ def create_alarm_channels(
     if file is not None:
         if os.path.isdir(file) or not os.path.isdir(file.parent):
             raise UsageError(
-                "E613",
+                codes.INVALID_OPTIONS,
                 "is a folder, or its folder does not exist",
                 where="--alarm-file",
                 fix="give a file in a folder that exists",
@@ -152,7 +153,7 @@ def _check_webhook_address(address: str) -> None:
         if plain and has_host and parts.scheme in ("http", "https"):
             return
     raise UsageError(
-        "E613",
+        codes.INVALID_OPTIONS,
         "is not the address of a webhook",
         where="--alarm-webhook",
         fix="allowed: http:// or https://, a host and a path, without user name or spaces",

@@ -18,6 +18,7 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.data.dicom.slice_file import open_dicom_file
 from p2pftl.data.files import list_files
 from p2pftl.errors import DataError
@@ -174,7 +175,9 @@ def check_phantom_files(
     if not checks:
         reasons_text = "; ".join(sorted(left_out))
         fix = "give a water phantom, CatPhan CTP404 or CTP486, or ACR module 1"
-        raise DataError("E338", f"nothing to judge in these images: {reasons_text}", fix=fix)
+        raise DataError(
+            codes.UNKNOWN_PHANTOM, f"nothing to judge in these images: {reasons_text}", fix=fix
+        )
     return PhantomCheckReport(checks, refused, left_out, rules)
 
 
@@ -236,14 +239,19 @@ def _measure_files(
     for place in places:
         if not place.exists():
             raise DataError(
-                "E301", "no such file or folder", where=place.name, fix="check the path"
+                codes.DATA_NOT_FOUND,
+                "no such file or folder",
+                where=place.name,
+                fix="check the path",
             )
     files = [
         file for place in places for file in (list_files(place) if place.is_dir() else [place])
     ]
     if not files:
         raise DataError(
-            "E301", "no file here", fix=f"give DICOM files of a {what}, or their folder"
+            codes.DATA_NOT_FOUND,
+            "no file here",
+            fix=f"give DICOM files of a {what}, or their folder",
         )
     salt = Salt(secrets.token_bytes(32))
     images: list[MeasuredImage] = []
@@ -261,9 +269,13 @@ def _measure_files(
             instances.add(slices[0].acquisition.instance)
             images += slices
     if not images:
-        codes = ", ".join(f"{code} {len(numbers)}" for code, numbers in sorted(refused.items()))
+        found_codes = ", ".join(
+            f"{code} {len(numbers)}" for code, numbers in sorted(refused.items())
+        )
         raise DataError(
-            "E301", f"no {what} in {len(files)} files ({codes})", fix="give the right series"
+            codes.DATA_NOT_FOUND,
+            f"no {what} in {len(files)} files ({found_codes})",
+            fix="give the right series",
         )
     return images, refused
 
@@ -292,7 +304,10 @@ def _measure_patient(
 ) -> PatientSlice:
     if acquisition.phantom:
         raise DataError(
-            "E319", "a phantom, not a patient", where=f"file {number}", fix="leave --patients out"
+            codes.NOT_A_CT_SLICE,
+            "a phantom, not a patient",
+            where=f"file {number}",
+            fix="leave --patients out",
         )
     return PatientSlice(number, acquisition, surrogates.measure_surrogates(hu, pixel_mm))
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.data.dicom.slice_file import open_dicom_file
 from p2pftl.data.files import translate_os_error
 from p2pftl.errors import CheckpointError, DataError, P2pftlError
@@ -230,7 +231,9 @@ class DicomIngest:
             case "dose page":
                 return parse_dose_page(data, self.ledger.salt, self._site)
             case "foreign":
-                raise DataError("E319", "is not of a CT scanner", where=where, fix="leave it out")
+                raise DataError(
+                    codes.NOT_A_CT_SLICE, "is not of a CT scanner", where=where, fix="leave it out"
+                )
         return kind
 
     def _add_image(
@@ -421,7 +424,7 @@ class DicomIngest:
             hashes = {entry.hash for entry in log.entries}
             if len(log) < written or (device.head_hash and device.head_hash not in hashes):
                 raise CheckpointError(
-                    "E502",
+                    codes.DAMAGED_STATE,
                     "the end of the log is missing, or the log was replaced",
                     where=self.log_path(name).name,
                     fix="restore the complete log",
@@ -445,7 +448,9 @@ def _open_readable(path: Path, where: str) -> Iterator[Any]:
     except P2pftlError:
         raise
     except Exception:  # one odd file is counted; it must not end the watch over all others
-        problem = DataError("E311", "is not well formed", where=where, fix="export it again")
+        problem = DataError(
+            codes.MALFORMED_HEADER, "is not well formed", where=where, fix="export it again"
+        )
     raise problem
 
 
@@ -460,9 +465,9 @@ def _classify_refusal(path: Path, code: str) -> str:
     A file without DICOM content is an error only if its name suggests DICOM; others, such as a
     README, may lie in the folder.
     """
-    if code == "E301":
+    if code == codes.DATA_NOT_FOUND:
         return FILE_GONE
-    if code != "E310":
+    if code != codes.NOT_DICOM:
         return code
     suffix = path.suffix.lower().lstrip(".")
     named_as_dicom = suffix.isdigit() or suffix in ("dcm", "dicom", "ima")

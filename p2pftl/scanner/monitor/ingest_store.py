@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.irradiation import SeriesSummary, serialize_series
@@ -207,28 +208,28 @@ class Ledger:
             stored_format = db.execute("SELECT value FROM meta WHERE name = 'format'").fetchone()
         except sqlite3.OperationalError as failure:
             problem = UsageError(
-                "E512",
+                codes.FOLDER_LOCKED,
                 "another process uses this folder",
                 where=self._where,
                 fix="stop it, or choose another --out",
             )
             if "locked" not in str(failure):
                 problem = UsageError(
-                    "E510",
+                    codes.OUTPUT_NOT_WRITABLE,
                     "the folder cannot be written",
                     where=self._where,
                     fix="choose another --out",
                 )
         except sqlite3.DatabaseError:
             problem = CheckpointError(
-                "E502",
+                codes.DAMAGED_STATE,
                 f"{LEDGER_FILE} is damaged",
                 where=self._where,
                 fix="choose another --out; all files are then read again",
             )
         except OSError as failure:
             problem = UsageError(
-                "E510",
+                codes.OUTPUT_NOT_WRITABLE,
                 f"the folder cannot be written (errno {failure.errno})",
                 where=self._where,
                 fix="choose another --out",
@@ -238,7 +239,7 @@ class Ledger:
                 return db
             db.close()
             problem = CheckpointError(
-                "E505",
+                codes.INCOMPATIBLE_VERSION,
                 f"{LEDGER_FILE} was written by another version of p2pftl",
                 where=self._where,
                 fix="choose another --out; all files are then read again",
@@ -488,7 +489,7 @@ class Ledger:
             return self._db.execute(query, values)
         except sqlite3.DatabaseError:
             problem = CheckpointError(
-                "E509",
+                codes.DISK_FULL,
                 f"{LEDGER_FILE} cannot be written or read",
                 where=self._where,
                 fix="free some space",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from p2pftl import codes
+
 ODD_VALUE = "odd value: "  # prefix of an outcome in the ledger; the name of the attribute follows
 
 # outcome -> files that are rightly not read
@@ -15,15 +17,15 @@ SET_ASIDE = {
 }
 _COPY_AGAIN = "copy or export them again"
 _REFUSALS = {
-    "E307": "files or folders that cannot be read; check their permissions",
-    "E310": f"named like DICOM, but empty or something else; {_COPY_AGAIN}",
-    "E311": f"header cut short or damaged; {_COPY_AGAIN}",
-    "E312": f"pixels cut short; {_COPY_AGAIN}",
-    "E314": f"images without pixels; {_COPY_AGAIN}",
-    "E315": "too large; export them as one file for each slice",
-    "E319": "DICOM, but neither CT images nor dose reports of CT",
-    "E323": "deflated and too large; export them uncompressed",
-    "E324": f"nested too deeply; {_COPY_AGAIN}",
+    codes.PERMISSION_DENIED: "files or folders that cannot be read; check their permissions",
+    codes.NOT_DICOM: f"named like DICOM, but empty or something else; {_COPY_AGAIN}",
+    codes.MALFORMED_HEADER: f"header cut short or damaged; {_COPY_AGAIN}",
+    codes.DAMAGED_PIXEL_DATA: f"pixels cut short; {_COPY_AGAIN}",
+    codes.NO_PIXEL_DATA: f"images without pixels; {_COPY_AGAIN}",
+    codes.INVALID_IMAGE_SIZE: "too large; export them as one file for each slice",
+    codes.NOT_A_CT_SLICE: "DICOM, but neither CT images nor dose reports of CT",
+    codes.INVALID_COMPRESSED_DATA: "deflated and too large; export them uncompressed",
+    codes.SEQUENCES_TOO_DEEP: f"nested too deeply; {_COPY_AGAIN}",
 }
 
 

@@ -21,6 +21,7 @@ from typing import Any, BinaryIO
 
 from pydicom.filereader import read_dataset
 
+from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_file import IMPLICIT_LITTLE_ENDIAN, silence_pydicom
@@ -108,7 +109,7 @@ class DicomReceiver:
     ) -> None:
         if not callers and not _is_loopback(host):
             raise UsageError(
-                "E615",
+                codes.OPEN_RECEIVER,
                 "this address would accept images from everybody on the network",
                 where=f"{host}:{port}",
                 fix="name the senders: --from AE",
@@ -277,7 +278,9 @@ def _create_application_entity(
         from pynetdicom import AE, evt
     except ImportError:
         raise UsageError(
-            "E614", "receiving DICOM needs pynetdicom", fix='pip install "p2pftl[dicomnet]"'
+            codes.DICOMNET_EXTRA_MISSING,
+            "receiving DICOM needs pynetdicom",
+            fix='pip install "p2pftl[dicomnet]"',
         ) from None
     entity = AE(ae_title=title)
     entity.add_supported_context(VERIFICATION)
@@ -326,14 +329,14 @@ def _start_server(entity: Any, host: str, port: int, bindings: list[Any]) -> Any
         return entity.start_server((host, port), block=False, evt_handlers=bindings)
     except OSError as failure:
         problem = UsageError(
-            "E603",
+            codes.PORT_UNAVAILABLE,
             f"cannot listen on this address and port (errno {failure.errno})",
             where=f"{host}:{port}",
             fix="choose another --port",
         )
     except OverflowError:
         problem = UsageError(
-            "E603",
+            codes.PORT_UNAVAILABLE,
             "this is not a port number",
             where=f"{host}:{port}",
             fix="allowed: 0..65535",

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.errors import CheckpointError, UsageError, suggest_name
 from p2pftl.scanner.monitor.ingest import DicomIngest
@@ -52,13 +53,15 @@ def record_service(
     """
     if not (out / LEDGER_FILE).is_file():
         raise CheckpointError(
-            "E501",
+            codes.RUN_NOT_FOUND,
             "no watched scanners in this folder",
             where=out.name,
             fix="give the --out of p2pftl twin watch",
         )
     if not by.strip():
-        raise UsageError("E613", "the service has no author", fix="say who did it with --by")
+        raise UsageError(
+            codes.INVALID_OPTIONS, "the service has no author", fix="say who did it with --by"
+        )
     service: dict[str, Any] = {"t": t, "kind": kind, "by": by}
     service |= {"part": part, "note": note, "downtime_h": downtime_h}
     try:
@@ -66,7 +69,7 @@ def record_service(
             record_queued_services(ingest)
             return _add_service(ingest, name, service)
     except UsageError as problem:
-        if problem.code != "E512":
+        if problem.code != codes.FOLDER_LOCKED:
             raise
     # on a copy, so that what the watch would refuse is refused here
     _update_serviced_log(load_twin_log(out, name), **service)
@@ -75,7 +78,10 @@ def record_service(
         write_atomically(request, json.dumps([name, service]), durable=True)
     except OSError:
         raise UsageError(
-            "E510", "the folder cannot be written", where=out.name, fix="is it yours, and not full?"
+            codes.OUTPUT_NOT_WRITABLE,
+            "the folder cannot be written",
+            where=out.name,
+            fix="is it yours, and not full?",
         ) from None
     return None
 
@@ -95,7 +101,7 @@ def record_queued_services(ingest: DicomIngest) -> None:
             request.unlink()
         except (OSError, ValueError, TypeError, KeyError):
             raise CheckpointError(
-                "E502",
+                codes.DAMAGED_STATE,
                 "this report of a service cannot be read or removed",
                 where=request.name,
                 fix="delete it, and report the service again as the user who runs the watch",
@@ -104,7 +110,9 @@ def record_queued_services(ingest: DicomIngest) -> None:
 
 def _add_service(ingest: DicomIngest, name: str, service: Mapping[str, Any]) -> DeviceState:
     if name not in ingest.logs:
-        raise UsageError("E613", f"no twin {name} here", fix=suggest_name(name, ingest.logs))
+        raise UsageError(
+            codes.INVALID_OPTIONS, f"no twin {name} here", fix=suggest_name(name, ingest.logs)
+        )
     log = ingest.logs[name].fork()
     known = len(log)
     _update_serviced_log(log, **service)

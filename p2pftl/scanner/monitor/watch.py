@@ -20,6 +20,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.data.files import translate_os_error
 from p2pftl.errors import DataError, UsageError
 from p2pftl.scanner.monitor.ingest import (
@@ -360,7 +361,7 @@ def watch_folder(
     """
     if Path(os.path.realpath(out)).is_relative_to(os.path.realpath(folder)):
         raise UsageError(
-            "E602",
+            codes.OUTPUT_OVERLAPS_INPUT,
             "the folder of the twins must not be inside the watched folder",
             where=out.name,
             fix="choose another --out",
@@ -435,7 +436,10 @@ def _check_folder_readable(folder: Path) -> None:
             with os.scandir(folder):
                 return
         problem = DataError(
-            "E301", "is not a folder", where=folder.name, fix="give the folder that files arrive in"
+            codes.DATA_NOT_FOUND,
+            "is not a folder",
+            where=folder.name,
+            fix="give the folder that files arrive in",
         )
     except OSError as failure:
         problem = translate_os_error(failure, folder.name)

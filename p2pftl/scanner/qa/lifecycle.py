@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.errors import UsageError
 from p2pftl.scanner.qa.verdicts import QaPolicy, QaStatus
 from p2pftl.scanner.state.device_state import DeviceState
@@ -109,7 +110,7 @@ def record_transition(
     before = log.state
     if transition.to not in LIFECYCLE_TRANSITIONS.get(before.lifecycle, frozenset()):
         raise UsageError(
-            "E613",
+            codes.INVALID_OPTIONS,
             f"a device that is {before.lifecycle} cannot become {transition.to}",
             fix=_format_allowed_states(before.lifecycle),
         )
@@ -153,7 +154,9 @@ def record_maintenance(
     """
     if kind not in SERVICE_KINDS:
         raise UsageError(
-            "E613", f"no such service: {kind}", fix="allowed: " + ", ".join(SERVICE_KINDS)
+            codes.INVALID_OPTIONS,
+            f"no such service: {kind}",
+            fix="allowed: " + ", ".join(SERVICE_KINDS),
         )
     service = {"kind": kind, "part": part, "by": by, "note": note, "downtime_h": downtime_h}
     log.record("maintained", t, source, service)
@@ -166,7 +169,9 @@ def record_advice(log: DeviceLog, t: float, path: str, value: Any, reason: str) 
         UsageError: E613 if `path` is not a configuration value or `value` is None
     """
     if path not in STATE_SCHEMA or not path.startswith("config.") or value is None:
-        raise UsageError("E613", f"{path} cannot be advised", fix="allowed: a value of config.*")
+        raise UsageError(
+            codes.INVALID_OPTIONS, f"{path} cannot be advised", fix="allowed: a value of config.*"
+        )
     log.record("desired", t, "log", {"path": path, "v": value, "reason": reason})
 
 
@@ -177,9 +182,13 @@ def acknowledge_advice(log: DeviceLog, t: float, path: str, by: str, *, accepted
         UsageError: E613 if nothing was advised at `path` or `by` is empty
     """
     if path not in log.state.desired:
-        raise UsageError("E613", f"no value was advised for {path}", fix="record an advice first")
+        raise UsageError(
+            codes.INVALID_OPTIONS, f"no value was advised for {path}", fix="record an advice first"
+        )
     if not by:
-        raise UsageError("E613", "an answer to an advice needs a name", fix="say who answers")
+        raise UsageError(
+            codes.INVALID_OPTIONS, "an answer to an advice needs a name", fix="say who answers"
+        )
     log.record("acknowledged", t, "manual", {"path": path, "by": by, "accepted": accepted})
 
 

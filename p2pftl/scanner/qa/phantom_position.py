@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from scipy import ndimage
 
+from p2pftl import codes
 from p2pftl.data.dicom.pixels import PADDING_HU
 from p2pftl.errors import DataError
 
@@ -104,7 +105,7 @@ def find_padding(image: Pixels) -> Mask:
 def make_phantom_error(reason: str) -> DataError:
     """Return error E338 with the reason why an image cannot be measured."""
     return DataError(
-        "E338",
+        codes.UNKNOWN_PHANTOM,
         f"not an image of a water phantom: {reason}",
         fix="give the series of a water phantom, a CatPhan or an ACR phantom",
     )

@@ -7,6 +7,7 @@ from typing import Annotated
 
 from annotated_types import Interval
 
+from p2pftl import codes
 from p2pftl.data.kernel_table import BuiltInKernel, Kernel, KernelCurve, Mtf, find_kernel
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import ScenarioError
@@ -57,7 +58,9 @@ class PhantomProtocol:
         )
         if not valid:
             fix = f"allowed: 70..140 kV, up to {MAX_MAS:g} mA s, 0.5..10 mm slices, a known kernel"
-            raise ScenarioError("E118", "the model does not cover this phantom protocol", fix=fix)
+            raise ScenarioError(
+                codes.OUT_OF_RANGE, "the model does not cover this phantom protocol", fix=fix
+            )
 
     @classmethod
     def from_scanner(cls, scanner: Scanner) -> PhantomProtocol:

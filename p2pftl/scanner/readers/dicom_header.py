@@ -18,6 +18,7 @@ from pydicom.dataset import Dataset
 from pydicom.filereader import read_partial
 from pydicom.tag import Tag
 
+from p2pftl import codes
 from p2pftl.data.dicom.header_parser import (
     CT_STORAGE,
     ENHANCED_CT_STORAGES,
@@ -72,9 +73,9 @@ def read_dicom_header(file: BinaryIO, where: str) -> tuple[FileKind, Dataset]:
     """
     file.seek(0)
     if not begins_like_dicom(file.read(PREAMBLE_BYTES)):
-        raise DataError("E310", "is not a DICOM file", where=where, fix="remove it")
+        raise DataError(codes.NOT_DICOM, "is not a DICOM file", where=where, fix="remove it")
     reader, data = _LimitedReader(file, where), None
-    problem = "E311", "the header is cut short or not well formed"
+    problem = codes.MALFORMED_HEADER, "the header is cut short or not well formed"
     try:
         data = read_partial(cast(BinaryIO, reader), reader.stop_at_bulk_data, force=True)
     except DataError:
@@ -87,7 +88,11 @@ def read_dicom_header(file: BinaryIO, where: str) -> tuple[FileKind, Dataset]:
         kind = "index" if reader.last_tag == _DIRECTORY_RECORDS else _classify_dataset(data)
         if kind != "image" or (reader.last_tag and not reader.missing_bytes):
             return kind, data
-        problem = ("E312", "PixelData is cut short") if reader.last_tag else ("E314", "no pixels")
+        problem = (
+            (codes.DAMAGED_PIXEL_DATA, "PixelData is cut short")
+            if reader.last_tag
+            else (codes.NO_PIXEL_DATA, "no pixels")
+        )
     raise DataError(*problem, where=where, fix="copy or export the file again")
 
 
@@ -181,11 +186,18 @@ class _LimitedReader:
             inflated = zlib.decompressobj(-zlib.MAX_WBITS).decompress(data, MAX_INFLATED_BYTES)
             if len(inflated) == MAX_INFLATED_BYTES:
                 problem = f"inflates to more than {MAX_INFLATED_BYTES >> 20} MB"
-                raise DataError("E323", problem, where=self._where, fix="store it uncompressed")
+                raise DataError(
+                    codes.INVALID_COMPRESSED_DATA,
+                    problem,
+                    where=self._where,
+                    fix="store it uncompressed",
+                )
             return data
         if self.tell() + count > MAX_HEADER_BYTES:
             problem = f"has more than {MAX_HEADER_BYTES >> 20} MB of header"
-            raise DataError("E311", problem, where=self._where, fix="export the file again")
+            raise DataError(
+                codes.MALFORMED_HEADER, problem, where=self._where, fix="export the file again"
+            )
         data = self._file.read(count)
         # at the end of a whole file pydicom asks for the 8 bytes of one more tag, and gets none
         self.cut_short |= len(data) < count and (bool(data) or count != 8)

@@ -19,6 +19,7 @@ from typing import Any, BinaryIO
 
 from pydicom.dataset import Dataset
 
+from p2pftl import codes
 from p2pftl.data.dicom.kernels import (
     KernelGroup,
     Vendor,
@@ -277,7 +278,7 @@ def read_frames(
     """
     kind, data = read_dicom_header(file, where)
     if kind != "image":
-        raise DataError("E319", "is not a CT slice", where=where, fix="leave it out")
+        raise DataError(codes.NOT_A_CT_SLICE, "is not a CT slice", where=where, fix="leave it out")
     return parse_frames(data, where, salt, site)
 
 
@@ -291,7 +292,7 @@ def parse_frames(
     """
     if not all(read_text(data, _TEXTS[name]) for name in ("instance", "series")):
         raise DataError(
-            "E311",
+            codes.MALFORMED_HEADER,
             "SOPInstanceUID or SeriesInstanceUID (0008,0018; 0020,000E) is missing",
             where=where,
             fix=_FIX,

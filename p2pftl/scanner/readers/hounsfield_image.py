@@ -9,6 +9,7 @@ from typing import BinaryIO, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.slice_file import parse_headers
 from p2pftl.errors import DataError
@@ -48,7 +49,7 @@ def measure_frames(
             problem = (
                 f"the image needs square pixels of known size, at least {MIN_IMAGE_SIDE} per side"
             )
-            raise DataError("E338", problem, where=where)
+            raise DataError(codes.UNKNOWN_PHANTOM, problem, where=where)
         try:
             results.append(
                 measure(read_hounsfield(header, data, where)[0], header.spacing[0], frame)

@@ -17,6 +17,7 @@ from typing import Any
 
 from pydicom.dataset import Dataset
 
+from p2pftl import codes
 from p2pftl.data.dicom.kernels import parse_vendor
 from p2pftl.errors import DataError
 from p2pftl.scanner.readers.dicom_header import decode_text, read_bytes, read_items, read_text
@@ -172,7 +173,9 @@ def parse_dose_report(data: Dataset, where: str, salt: Salt, site: SitePhantomRu
     root = ContentItem(data, context)
     items = list(root.iterate_descendants()) if root.code == _ROOT else []
     if not any(item.code in (_EVENT, _ACCUMULATED) for item in items):
-        raise DataError("E319", "is not a dose report of CT", where=where, fix="leave it out")
+        raise DataError(
+            codes.NOT_A_CT_SLICE, "is not a dose report of CT", where=where, fix="leave it out"
+        )
     study = salt.hash_text("study", header.text("study") or header.text("instance"))
     start = root.find_datetime(_FIRST)
     event_items = [item for item in items if item.code == _EVENT]
@@ -298,7 +301,12 @@ class ContentItem:
             if not level:
                 return
         problem = "has more content items or levels than a dose report can have"
-        raise DataError("E324", problem, where=self._context.where, fix="export the report again")
+        raise DataError(
+            codes.SEQUENCES_TOO_DEEP,
+            problem,
+            where=self._context.where,
+            fix="export the report again",
+        )
 
     def find_text(self, code: str, tag: int) -> str:
         """Return an element of the outermost item with a concept name, "" if there is none."""

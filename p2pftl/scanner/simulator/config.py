@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, Interval, Len
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.verdicts import QaPolicy
@@ -86,7 +87,9 @@ class Ageing:
             low, high = getattr(self, name)
             if low > high:
                 raise ScenarioError(
-                    "E118", f"{name} from {low:g} to {high:g}", fix="the smaller one first"
+                    codes.OUT_OF_RANGE,
+                    f"{name} from {low:g} to {high:g}",
+                    fix="the smaller one first",
                 )
 
 
@@ -126,14 +129,14 @@ class SimulationConfig:
         protocol = self.protocol
         if not protocol.diameter_mm < protocol.fov_mm:
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 f"a phantom of {protocol.diameter_mm:g} mm does not fit into an image of"
                 f" {protocol.fov_mm:g} mm",
                 fix="make fov_mm larger",
             )
         if protocol.edge_mm + math.sqrt(protocol.roi_mm2 / math.pi) > protocol.diameter_mm / 2:
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 "the outer regions do not lie inside the phantom",
                 fix="make edge_mm or roi_mm2 smaller",
             )

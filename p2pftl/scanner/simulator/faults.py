@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.data.kernel_table import Kernel, find_kernel
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import ScenarioError
@@ -115,29 +116,31 @@ class ScheduledFault:
         """
         if self.kind not in FAULT_KINDS:
             raise ScenarioError(
-                "E126",
+                codes.UNKNOWN_POLICY,
                 f"no such device incident: {self.kind}",
                 fix="allowed: " + ", ".join(sorted(FAULT_KINDS)),
             )
         allowed = FAULT_KINDS[self.kind]
         if not self.day >= 0 or not self.until > self.day:
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 f"{self.kind} from day {self.day:g} until {self.until:g}",
                 fix="allowed: 0 <= day < until",
             )
         if self.kind in INSTANT_FAULTS and math.isfinite(self.until):
-            raise ScenarioError("E118", f"{self.kind} has no end", fix="leave `until` out")
+            raise ScenarioError(
+                codes.OUT_OF_RANGE, f"{self.kind} has no end", fix="leave `until` out"
+            )
         for name in self.params:
             if name not in allowed:
                 raise ScenarioError(
-                    "E109",
+                    codes.UNKNOWN_KEY,
                     f"{self.kind}: unknown key {name}",
                     fix="allowed: " + (", ".join(allowed) or "none"),
                 )
         for name, default in allowed.items():
             if default is None and self.params.get(name) is None:
-                raise ScenarioError("E110", f"{self.kind} needs {name}")
+                raise ScenarioError(codes.WRONG_TYPE, f"{self.kind} needs {name}")
             value = self[name]
             if isinstance(value, int | float):
                 _check_fault_parameter(self.kind, name, value)
@@ -356,11 +359,17 @@ def validate_faults(
 def _check_fault_parameter(kind: str, name: str, value: float) -> None:
     """Raise ScenarioError E118 if `value` is outside the allowed range."""
     if not math.isfinite(value):
-        raise ScenarioError("E118", f"{kind}: {name} = {value:g}", fix="allowed: a finite number")
+        raise ScenarioError(
+            codes.OUT_OF_RANGE, f"{kind}: {name} = {value:g}", fix="allowed: a finite number"
+        )
     if (kind, name) in POSITIVE_PARAMETERS and value <= 0:
-        raise ScenarioError("E118", f"{kind}: {name} = {value:g}", fix="allowed: above 0")
+        raise ScenarioError(
+            codes.OUT_OF_RANGE, f"{kind}: {name} = {value:g}", fix="allowed: above 0"
+        )
     if (kind, name) in NON_NEGATIVE_PARAMETERS and value < 0:
-        raise ScenarioError("E118", f"{kind}: {name} = {value:g}", fix="allowed: 0 or more")
+        raise ScenarioError(
+            codes.OUT_OF_RANGE, f"{kind}: {name} = {value:g}", fix="allowed: 0 or more"
+        )
 
 
 def _change_protocol(truth: ScannerGroundTruth, **settings: Any) -> ScannerGroundTruth:
@@ -378,7 +387,7 @@ def _change_protocol(truth: ScannerGroundTruth, **settings: Any) -> ScannerGroun
     )
     if not valid:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             "a device incident leads to a protocol that the model does not cover",
             fix="allowed: 70..140 kV, 0.5..10 mm slices, a known kernel",
         )

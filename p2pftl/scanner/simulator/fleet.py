@@ -13,6 +13,7 @@ from datetime import date, timedelta
 from pathlib import Path
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import CheckpointError, ScenarioError, UsageError, suggest_name
 from p2pftl.rng import make_generator
@@ -75,7 +76,7 @@ def simulate_fleet(
     for incident in incidents:
         if incident.twin not in names:
             raise ScenarioError(
-                "E120",
+                codes.UNKNOWN_TWIN,
                 f"an incident names an unknown scanner: {incident.twin}",
                 fix=suggest_name(incident.twin, names),
             )
@@ -115,20 +116,22 @@ def parse_incident(text: str) -> FleetIncident:
     kind, params = _split_incident_text(text)
     if kind not in FAULT_KINDS:
         raise ScenarioError(
-            "E126",
+            codes.UNKNOWN_POLICY,
             f"no such incident: {kind}",
             where="--incident",
             fix=suggest_name(kind, FAULT_KINDS),
         )
     for name in ("twin", "at"):
         if name not in params:
-            raise ScenarioError("E110", f"{kind} needs {name}", where="--incident", fix=_EXAMPLE)
+            raise ScenarioError(
+                codes.WRONG_TYPE, f"{kind} needs {name}", where="--incident", fix=_EXAMPLE
+            )
     twin = params.pop("twin")
     at = _parse_number_in_range("at", params.pop("at"))
     until = _parse_number_in_range("until", params.pop("until", "inf"), math.inf)
     if at < 0 or until <= at:
         raise ScenarioError(
-            "E121",
+            codes.INVALID_INCIDENT_TIME,
             f"{kind} from day {at:g} until day {until:g}",
             where="--incident",
             fix="allowed: 0 <= at < until",
@@ -138,7 +141,7 @@ def parse_incident(text: str) -> FleetIncident:
     if unknown:
         fix = suggest_name(unknown[0], (*allowed, "twin", "at", "until"))
         raise ScenarioError(
-            "E109", f"{kind}: unknown key {unknown[0]}", where="--incident", fix=fix
+            codes.UNKNOWN_KEY, f"{kind}: unknown key {unknown[0]}", where="--incident", fix=fix
         )
     values = {name: _parse_parameter(name, text, allowed[name]) for name, text in params.items()}
     return FleetIncident(twin, ScheduledFault(kind, at, until, values))
@@ -162,7 +165,7 @@ def _write_phantom_image(device: SimulatedScanner, folder: Path) -> None:
         setattr(data, f"{prefix}Date", f"{FIRST_DATE + timedelta(days=device.day):%Y%m%d}")
         setattr(data, f"{prefix}Time", "070000")
     problem = CheckpointError(
-        "E509", "a phantom cannot be written", where=folder.name, fix="free some space"
+        codes.DISK_FULL, "a phantom cannot be written", where=folder.name, fix="free some space"
     )
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -178,7 +181,9 @@ def _split_incident_text(text: str) -> tuple[str, dict[str, str]]:
         kind, rest = "", []
     pairs = [word.partition("=") for word in rest]
     if not kind or "=" in kind or not all(name and value for name, _, value in pairs):
-        raise ScenarioError("E105", "must be KIND KEY=VALUE ...", where="--incident", fix=_EXAMPLE)
+        raise ScenarioError(
+            codes.SYNTAX_ERROR, "must be KIND KEY=VALUE ...", where="--incident", fix=_EXAMPLE
+        )
     return kind, {name: value for name, _, value in pairs}
 
 
@@ -188,7 +193,10 @@ def _parse_parameter(name: str, value: str, default: Any) -> Any:
     if isinstance(default, bool):
         if value not in ("true", "false"):
             raise ScenarioError(
-                "E112", f"{name} = {value}", where="--incident", fix="allowed: true, false"
+                codes.AMBIGUOUS_TEXT,
+                f"{name} = {value}",
+                where="--incident",
+                fix="allowed: true, false",
             )
         return value == "true"
     low = -MAX_PARAMETER if name in SIGNED_PARAMETERS else 0.0
@@ -204,7 +212,7 @@ def _parse_number_in_range(
         number = math.nan
     if not low <= number <= high:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"{name} = {value}",
             where="--incident",
             fix=f"allowed: a number from {low:g} to {MAX_PARAMETER:g}",
@@ -220,7 +228,7 @@ def _prepare_log_folder(out: Path, paths: Sequence[Path]) -> None:
         existing = [path.name for path in paths if path.exists()]
     except OSError:
         problem = UsageError(
-            "E510",
+            codes.OUTPUT_NOT_WRITABLE,
             "the twins' folder cannot be written",
             where=out.name,
             fix="choose another --out",
@@ -229,7 +237,7 @@ def _prepare_log_folder(out: Path, paths: Sequence[Path]) -> None:
         if not existing:
             return
         problem = UsageError(
-            "E601",
+            codes.OUTPUT_EXISTS,
             f"already contains {existing[0]}",
             where=out.name,
             fix="choose another --out, or delete it",

@@ -11,6 +11,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 
+from p2pftl import codes
 from p2pftl.data.contrast import compute_bone_hu, compute_iodine_hu
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.scanner import MAX_PITCH, MIN_PITCH, Scanner
@@ -174,21 +175,21 @@ def read_clinical_protocol(
     missing = [path for path, value in values if value is None]
     if missing:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             "unknown values of this scanner: " + ", ".join(missing),
             fix="what-if needs them from image headers or the scenario",
         )
     recon = str(state.get("config.recon", "filtered backprojection")).lower()
     if recon not in ("filtered backprojection", "fbp", ""):
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             "this scanner uses iterative or deep learning reconstruction, which the noise model"
             " does not cover",
             fix="ask about a scanner with filtered backprojection",
         )
     if kernel == "unknown":
         fix = "add its name with `twin watch --kernels FILE`; that counts from the next series on"
-        raise ScenarioError("E118", "the kernel of this scanner is not known", fix=fix)
+        raise ScenarioError(codes.OUT_OF_RANGE, "the kernel of this scanner is not known", fix=fix)
     name = state.get("config.kernel")
     scanner = Scanner(
         kernel=name if kernels and name in kernels else kernel,
@@ -229,7 +230,7 @@ def apply_protocol_question(now: Scanner, question: WhatIfQuestion) -> Scanner:
     ):
         if not low <= value <= high:
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 f"{name} = {value:g} is outside the range of the model",
                 fix=f"allowed: {low:g}..{high:g}",
             )
@@ -247,7 +248,7 @@ def _scan_patient(scanner: Scanner, diameter_mm: float) -> PhantomProtocol:
     photons = acquisition.photons_in_air(scanner) * math.exp(-mu * diameter_mm)
     if photons < MIN_PHOTONS:
         raise ScenarioError(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"only {photons:.0f} photons per ray pass through {diameter_mm / 10:g} cm of water",
             fix=f"choose a higher dose or voltage; the model needs {MIN_PHOTONS:g}",
         )

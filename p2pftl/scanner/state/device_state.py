@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError
 from p2pftl.scanner.state.schema import QUALITIES, SOURCES, STATE_SCHEMA, ValueQuality
 from p2pftl.scanner.state.tube import Tube, TubeConstants
@@ -137,14 +138,16 @@ def apply_fact(state: DeviceState, fact: DeviceFact) -> DeviceState:
     """
     if fact.kind not in FACT_HANDLERS or fact.source not in SOURCES:
         raise CheckpointError(
-            "E505",
+            codes.INCOMPATIBLE_VERSION,
             "a device fact has an unknown kind or source",
             fix="upgrade p2pftl if a newer version wrote it",
         )
     try:
         return replace(FACT_HANDLERS[fact.kind](state, fact), revision=state.revision + 1)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise CheckpointError("E505", f"a device fact {fact.kind} has invalid fields") from error
+        raise CheckpointError(
+            codes.INCOMPATIBLE_VERSION, f"a device fact {fact.kind} has invalid fields"
+        ) from error
 
 
 def replay_facts(facts: Iterable[DeviceFact]) -> DeviceState:

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError
 from p2pftl.scanner.state.device_state import DeviceFact, DeviceState, apply_fact
 
@@ -93,7 +94,9 @@ class DeviceLog:
         try:
             body = _encode_canonical_json(_build_entry_body(len(self), fact, self.head_hash))
         except (TypeError, ValueError) as error:
-            raise CheckpointError("E505", f"a device fact {kind} is not finite JSON") from error
+            raise CheckpointError(
+                codes.INCOMPATIBLE_VERSION, f"a device fact {kind} is not finite JSON"
+            ) from error
         # parsed again, so that the state is the same as after reading the log from a file
         fact = replace(fact, data=json.loads(body)["data"])
         self.state = apply_fact(self.state, fact)
@@ -157,7 +160,7 @@ class DeviceLog:
         is_first, is_created = number == 0, fact.kind == "created"
         if is_first != is_created or (is_first and fact.data.get("format") != LOG_FORMAT):
             raise CheckpointError(
-                "E505",
+                codes.INCOMPATIBLE_VERSION,
                 f"entry {number} of the device log has another format",
                 where=where,
                 fix="upgrade p2pftl",
@@ -180,7 +183,7 @@ def load_device_log(path: Path, *, expected: str = "") -> DeviceLog:
         data = path.read_bytes()
     except OSError as error:
         raise CheckpointError(
-            "E501",
+            codes.RUN_NOT_FOUND,
             "no device log here",
             where=path.name,
             fix="give the folder of a run or a device",
@@ -205,7 +208,10 @@ def append_log_entries(path: Path, log: DeviceLog, since: int) -> int:
             os.fsync(file.fileno())
     except OSError as error:
         raise CheckpointError(
-            "E509", "the device log cannot be written", where=path.name, fix="free some space"
+            codes.DISK_FULL,
+            "the device log cannot be written",
+            where=path.name,
+            fix="free some space",
         ) from error
     return len(log)
 
@@ -242,7 +248,7 @@ def _hash_entry_body(body: bytes) -> str:
 
 def _make_log_error(number: int, where: str, problem: str) -> CheckpointError:
     return CheckpointError(
-        "E502",
+        codes.DAMAGED_STATE,
         f"entry {number} of the device log {problem}",
         where=where,
         fix="restore the file from a backup; the entries before this one are valid",

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError, UsageError, suggest_name
 from p2pftl.metrics import describe_model_flag
 from p2pftl.scanner.state import export
@@ -41,13 +42,15 @@ def find_device_log(place: Path, name: str) -> Path:
     }
     if not logs:
         raise CheckpointError(
-            "E501",
+            codes.RUN_NOT_FOUND,
             "no device log in this folder",
             where=place.name,
             fix="give the folder of a run or a device",
         )
     if name not in logs:
-        raise UsageError("E613", f"no twin {name} here", fix=suggest_name(name, logs))
+        raise UsageError(
+            codes.INVALID_OPTIONS, f"no twin {name} here", fix=suggest_name(name, logs)
+        )
     return logs[name]
 
 
@@ -178,7 +181,7 @@ def export_device(log: DeviceLog, format: str = "json", *, include_private: bool
         return export.export_ditto_json(log, include_private=include_private)
     if format == "dtdl":
         return export.export_dtdl_model()
-    raise UsageError("E613", f"no such format: {format}", fix="allowed: json, dtdl")
+    raise UsageError(codes.INVALID_OPTIONS, f"no such format: {format}", fix="allowed: json, dtdl")
 
 
 def verify_device_log(place: Path, name: str, *, expected: str = "") -> str:

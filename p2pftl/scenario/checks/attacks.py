@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.attacks.interfaces import list_liars, list_triggers
 from p2pftl.data.sources.domains import Domains
 from p2pftl.errors import ScenarioError, suggest_name
@@ -29,23 +30,43 @@ def find_attack_mistakes(scenario: Scenario, twins: Sequence[str]) -> Iterator[M
         for place, name in enumerate(scripted.twins):
             if name not in twins:
                 problem = f"the topology has no twin {name}"
-                yield "E120", (*path, "twins", place), problem, suggest_name(name, twins)
+                yield (
+                    codes.UNKNOWN_TWIN,
+                    (*path, "twins", place),
+                    problem,
+                    suggest_name(name, twins),
+                )
             elif name in scripted.twins[:place]:
-                yield "E120", (*path, "twins", place), f"{name} is there twice", "name it once"
+                yield (
+                    codes.UNKNOWN_TWIN,
+                    (*path, "twins", place),
+                    f"{name} is there twice",
+                    "name it once",
+                )
         victim = getattr(scripted.attack, "victim", None)
         if victim is not None and (victim not in participants or victim in scripted.twins):
             others = [name for name in participants if name not in scripted.twins]
             problem = "must be another participant of the run"
-            yield "E120", (*path, "victim"), problem, suggest_name(victim, others)
+            yield codes.UNKNOWN_TWIN, (*path, "victim"), problem, suggest_name(victim, others)
         if scripted.attack.needs_classes and not has_classes:
             name = get_policy_name(scripted.attack)
             problem = f"{name} needs images with a class, the same classes for all twins"
-            yield "E161", (*path, "use"), problem, "use an attack on the model, such as sign_flip"
+            yield (
+                codes.ATTACK_NEEDS_CLASSES,
+                (*path, "use"),
+                problem,
+                "use an attack on the model, such as sign_flip",
+            )
     if scenario.attacks and list_liars(scenario.attacks) >= set(twins):
-        yield "E162", ("attacks",), "all twins lie", "leave at least one twin honest"
+        yield codes.NO_HONEST_TWIN, ("attacks",), "all twins lie", "leave at least one twin honest"
     if len(set(list_triggers(scenario.attacks))) > 1:
         problem = "there are different backdoors, and a run measures the success of one"
-        yield "E163", ("attacks",), problem, "give them the same settings, or make several runs"
+        yield (
+            codes.MULTIPLE_BACKDOORS,
+            ("attacks",),
+            problem,
+            "give them the same settings, or make several runs",
+        )
 
 
 def check_backdoor_target(scenario: Scenario, classes: Sequence[str]) -> None:
@@ -58,7 +79,7 @@ def check_backdoor_target(scenario: Scenario, classes: Sequence[str]) -> None:
         if (target := getattr(trigger, "target", 0)) >= len(classes):
             allowed = ", ".join(f"{number} ({name})" for number, name in enumerate(classes))
             problem = f"attacks: target = {target}: the data have no such class"
-            raise ScenarioError("E161", problem, fix=f"allowed: {allowed}")
+            raise ScenarioError(codes.ATTACK_NEEDS_CLASSES, problem, fix=f"allowed: {allowed}")
 
 
 def describe_attacks(scenario: Scenario) -> dict[str, Any]:

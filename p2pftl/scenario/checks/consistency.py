@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path as File
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.data.cohort import DataSource
 from p2pftl.data.kernel_table import BUILT_IN_KERNELS
 from p2pftl.data.sources.domains import Domains
@@ -43,11 +44,11 @@ _GREY_DATA = ("images", "npz", "coco_boxes")
 _TORCHVISION_WEIGHTS = ("DEFAULT", "IMAGENET1K_V1")
 # Keys of an incident that an error may be about; the first that the file contains is reported.
 _REPORTED_KEYS = {
-    "E120": ("twin", "link", "groups"),
-    "E121": ("until", "revive_after", "at", "day"),
-    "E122": (),
-    "E123": ("groups",),
-    "E128": ("twin",),
+    codes.UNKNOWN_TWIN: ("twin", "link", "groups"),
+    codes.INVALID_INCIDENT_TIME: ("until", "revive_after", "at", "day"),
+    codes.NO_TWIN_LEFT: (),
+    codes.INVALID_PARTITION: ("groups",),
+    codes.CONFLICTING_SETTINGS: ("twin",),
 }
 
 
@@ -80,9 +81,12 @@ def find_contradictions(scenario: Scenario, text: Mapping[str, Any]) -> Iterator
         text: plain values of its file
     """
     for path, problem, fix in (*find_task_conflicts(scenario), *find_domain_conflicts(scenario)):
-        yield Contradiction("E128", path, problem, fix)
-    yield from (Contradiction("E165", *leak) for leak in find_privacy_leaks(scenario))
-    yield from (Contradiction("E128", *conflict) for conflict in find_mask_conflicts(scenario))
+        yield Contradiction(codes.CONFLICTING_SETTINGS, path, problem, fix)
+    yield from (Contradiction(codes.PRIVACY_LEAK, *leak) for leak in find_privacy_leaks(scenario))
+    yield from (
+        Contradiction(codes.CONFLICTING_SETTINGS, *conflict)
+        for conflict in find_mask_conflicts(scenario)
+    )
     yield from _check_first_weights(scenario)
     yield from _check_fit_length(text)
     yield from _check_personal_part(scenario)
@@ -107,14 +111,14 @@ def _check_first_weights(scenario: Scenario) -> Iterator[Contradiction]:
     weights = scenario.model.weights
     if weights in _TORCHVISION_WEIGHTS and scenario.model.backbone == "compact":
         yield Contradiction(
-            "E127",
+            codes.INVALID_WEIGHTS,
             ("model", "weights"),
             "there are no torchvision weights for the compact backbone",
             "use null, a .safetensors file or another backbone",
         )
     if scenario.model.head and weights is None:
         yield Contradiction(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             ("model", "head"),
             "the head is taken from model.weights, which is not set",
             "set model.weights, or leave `head` out",
@@ -126,7 +130,7 @@ def _check_first_weights(scenario: Scenario) -> Iterator[Contradiction]:
         and not scenario.model.backbone.startswith("torchvision.models:")
     ):
         yield Contradiction(
-            "E127",
+            codes.INVALID_WEIGHTS,
             ("model", "weights"),
             "torchvision has weights for its own networks only",
             "use null or a .safetensors file",
@@ -139,14 +143,19 @@ def _check_weights_source(weights: str | None, path: KeyPath) -> Iterator[Contra
         return
     if weights.endswith(".safetensors"):
         if not File(weights).is_file():
-            yield Contradiction("E127", path, "no such file", _suggest_weights_file(File(weights)))
+            yield Contradiction(
+                codes.INVALID_WEIGHTS, path, "no such file", _suggest_weights_file(File(weights))
+            )
     elif re.search(r"\.(pt|pth|bin|pkl|ckpt)$", weights):
         yield Contradiction(
-            "E127", path, "pickled weights are never loaded", "save them as .safetensors"
+            codes.INVALID_WEIGHTS,
+            path,
+            "pickled weights are never loaded",
+            "save them as .safetensors",
         )
     elif weights not in _TORCHVISION_WEIGHTS:
         yield Contradiction(
-            "E127",
+            codes.INVALID_WEIGHTS,
             path,
             "must be null, a .safetensors file or a torchvision name",
             suggest_name(weights, _TORCHVISION_WEIGHTS),
@@ -165,7 +174,10 @@ def _check_fit_length(text: Mapping[str, Any]) -> Iterator[Contradiction]:
     fit = text.get("fit") or {}
     if fit.get("steps") is not None and fit.get("epochs") is not None:
         yield Contradiction(
-            "E128", ("fit", "steps"), "epochs and steps are both given", "keep one of them"
+            codes.CONFLICTING_SETTINGS,
+            ("fit", "steps"),
+            "epochs and steps are both given",
+            "keep one of them",
         )
 
 
@@ -173,10 +185,15 @@ def _check_personal_part(scenario: Scenario) -> Iterator[Contradiction]:
     """Check what adapts a common model to a twin's own patients."""
     if scenario.fine_tune >= scenario.rounds:
         problem = f"no round with exchange is left of {scenario.rounds}"
-        yield Contradiction("E128", ("fine_tune",), problem, "use a smaller number, or more rounds")
+        yield Contradiction(
+            codes.CONFLICTING_SETTINGS,
+            ("fine_tune",),
+            problem,
+            "use a smaller number, or more rounds",
+        )
     if scenario.fine_tune and scenario.stop is not None:
         yield Contradiction(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             ("stop",),
             "a run that stops early would leave out the rounds without exchange at its end",
             "leave out stop or fine_tune",
@@ -189,13 +206,15 @@ def _check_dfedpgp(scenario: Scenario) -> Iterator[Contradiction]:
         return
     if scenario.cloud is not None:
         problem = "dfedpgp is a method without a server, but there is a cloud"
-        yield Contradiction("E128", ("cloud",), problem, "leave it out, or use transfer: fedrep")
+        yield Contradiction(
+            codes.CONFLICTING_SETTINGS, ("cloud",), problem, "leave it out, or use transfer: fedrep"
+        )
     elif not (
         isinstance(scenario.aggregator, PushSum) or isinstance(scenario.partners, NoPartners)
     ):
         aggregator = find_registered_name("aggregator", scenario.aggregator)
         yield Contradiction(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             ("transfer",),
             f"dfedpgp merges bodies by push-sum, but the aggregator is {aggregator}",
             "use aggregator: push_sum, or transfer: fedrep",
@@ -209,7 +228,7 @@ def _check_aggregator(scenario: Scenario) -> Iterator[Contradiction]:
     if getattr(scenario.aggregator, "requires_every_update", False):
         if not getattr(scenario.transfer, "fixed", True):
             yield Contradiction(
-                "E128",
+                codes.CONFLICTING_SETTINGS,
                 ("transfer",),
                 f"{aggregator} needs the same shared layers in every round, but {transfer} shares"
                 " more layers in later rounds",
@@ -217,7 +236,7 @@ def _check_aggregator(scenario: Scenario) -> Iterator[Contradiction]:
             )
         if scenario.cloud is not None:
             yield Contradiction(
-                "E128",
+                codes.CONFLICTING_SETTINGS,
                 ("cloud",),
                 f"{aggregator} does not work with a cloud: the cloud's answer replaces a model, and"
                 " its mass would be lost",
@@ -225,7 +244,7 @@ def _check_aggregator(scenario: Scenario) -> Iterator[Contradiction]:
             )
         if getattr(scenario.codec, "partial", False):
             yield Contradiction(
-                "E128",
+                codes.CONFLICTING_SETTINGS,
                 ("codec",),
                 f"{aggregator} needs complete models, but {codec} sends only parts of them",
                 "use a codec that sends everything, or another aggregator",
@@ -236,7 +255,7 @@ def _check_aggregator(scenario: Scenario) -> Iterator[Contradiction]:
             or "model.adapters" in scenario.task.unsupported
         )
         yield Contradiction(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             ("transfer",),
             "only adapters are trained, but the model has none",
             "use transfer: head; only the built-in classifiers can have adapters"
@@ -251,12 +270,15 @@ def _check_extra_metrics(scenario: Scenario) -> Iterator[Contradiction]:
         return
     if len(scenario.extra_metrics) < len(scenario.metrics):
         yield Contradiction(
-            "E128", ("metrics",), "the same metric is listed twice", "list each metric once"
+            codes.CONFLICTING_SETTINGS,
+            ("metrics",),
+            "the same metric is listed twice",
+            "list each metric once",
         )
     built_in = {"confusion", *scenario.task.metrics.keys}
     for name in scenario.extra_metrics.keys() & built_in:
         yield Contradiction(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             ("metrics",),
             f"the task already measures {name}",
             "leave it out, or register your metric under another name",
@@ -270,10 +292,12 @@ def _check_gate(scenario: Scenario) -> Iterator[Contradiction]:
         return
     if gate.can_reject and getattr(scenario.aggregator, "requires_every_update", False):
         problem = f"{aggregator} would lose the mass of rejected updates"
-        yield Contradiction("E128", ("gate",), problem, "use gate: watch, or another aggregator")
+        yield Contradiction(
+            codes.CONFLICTING_SETTINGS, ("gate",), problem, "use gate: watch, or another aggregator"
+        )
     if gate.can_reject and aggregator == "keep_own":
         yield Contradiction(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             ("gate",),
             "keep_own merges nothing, so there is no gain to measure",
             "leave it out, or use another aggregator",
@@ -287,7 +311,7 @@ def _check_validation_metric(
     known = [metric.key for metric in scenario.measured if metric.on_validation]
     if metric not in known:
         yield Contradiction(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             (section, "metric"),
             f"{metric} is not measured on validation images here",
             suggest_name(metric, known),
@@ -428,7 +452,7 @@ def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
     )
     for path, wrong, problem, fix in checks:
         if wrong:
-            yield Contradiction("E128", path, problem, fix)
+            yield Contradiction(codes.CONFLICTING_SETTINGS, path, problem, fix)
 
 
 def _check_permuted_labels(scenario: Scenario) -> Iterator[Contradiction]:
@@ -438,7 +462,7 @@ def _check_permuted_labels(scenario: Scenario) -> Iterator[Contradiction]:
     for key in ("device", "arrivals"):
         if getattr(scenario, key) is not None:
             yield Contradiction(
-                "E128",
+                codes.CONFLICTING_SETTINGS,
                 (key,),
                 "does not work with data.permuted_labels, which is for a fixed set of studies",
                 "leave one of them out",
@@ -454,7 +478,7 @@ def check_kernel_names(names: Iterable[str]) -> Iterator[Contradiction]:
             problem, fix = "not a name of a kernel", "allowed: 1 to 16 letters, digits and _+-"
         else:
             continue
-        yield Contradiction("E118", ("kernels", name), problem, fix, key=True)
+        yield Contradiction(codes.OUT_OF_RANGE, ("kernels", name), problem, fix, key=True)
 
 
 def _check_kernels(scenario: Scenario) -> Iterator[Contradiction]:
@@ -473,7 +497,9 @@ def _check_kernels(scenario: Scenario) -> Iterator[Contradiction]:
         if kernel not in known:
             hint = suggest_name(kernel, known)
             fix = hint if hint.startswith("did") else "or add it under `kernels`"
-            yield Contradiction("E126", path, "must be one of " + ", ".join(known), fix)
+            yield Contradiction(
+                codes.UNKNOWN_POLICY, path, "must be one of " + ", ".join(known), fix
+            )
 
 
 def _check_device_incidents(scenario: Scenario) -> Iterator[Contradiction]:
@@ -488,31 +514,35 @@ def _check_device_incidents(scenario: Scenario) -> Iterator[Contradiction]:
         path: KeyPath = ("incidents", index, "kind")
         if any(affects_images(fault.kind, fault.params) for fault in faults) and data in _GREY_DATA:
             problem = f"{kind} changes CT numbers, but the images of data: {data} have none"
-            yield Contradiction("E128", path, problem, "use phantom or dicom data")
+            yield Contradiction(
+                codes.CONFLICTING_SETTINGS, path, problem, "use phantom or dicom data"
+            )
         elif scenario.device is None:
             problem = f"{kind} needs simulated scanners, but the scenario has none"
-            yield Contradiction("E128", path, problem, "add `device: {}`")
+            yield Contradiction(codes.CONFLICTING_SETTINGS, path, problem, "add `device: {}`")
         elif isinstance(incident, CaseMixShift) and scenario.arrivals is None:
             problem = f"{kind} changes the arriving patients, but no studies arrive during the run"
-            yield Contradiction("E128", path, problem, "add `arrivals: {}`")
+            yield Contradiction(codes.CONFLICTING_SETTINGS, path, problem, "add `arrivals: {}`")
         elif isinstance(incident, CaseMixShift) and scenario.data.source.targets:
             problem = f"{kind} changes the shares of classes, but these images have values"
-            yield Contradiction("E128", path, problem, "leave it out")
+            yield Contradiction(codes.CONFLICTING_SETTINGS, path, problem, "leave it out")
 
 
 def _check_protocol_changes(scenario: Scenario) -> Iterator[Contradiction]:
     """Check that there are images of a new protocol to re-learn from and to be tested on."""
     if scenario.device and scenario.device.relearn and scenario.arrivals is None:
         problem = "no studies of a new protocol arrive during the run"
-        yield Contradiction("E128", ("device", "relearn"), problem, "add `arrivals: {}`")
+        yield Contradiction(
+            codes.CONFLICTING_SETTINGS, ("device", "relearn"), problem, "add `arrivals: {}`"
+        )
     rescans = scenario.arrivals is not None and scenario.arrivals.rescan_test
     if rescans and type(scenario.data.source).load_anatomy is DataSource.load_anatomy:
         problem, fix = "existing images cannot be scanned anew", "use phantom or phantom_emphysema"
-        yield Contradiction("E128", ("arrivals", "rescan_test"), problem, fix)
+        yield Contradiction(codes.CONFLICTING_SETTINGS, ("arrivals", "rescan_test"), problem, fix)
     if scenario.evaluate.trust is not None and not (rescans and scenario.device):
         problem = "the test images do not show a change of a scanner"
         fix = "add `device: {}` and `arrivals: {rescan_test: true}`"
-        yield Contradiction("E128", ("evaluate", "trust"), problem, fix)
+        yield Contradiction(codes.CONFLICTING_SETTINGS, ("evaluate", "trust"), problem, fix)
 
 
 def _check_crashes(scenario: Scenario) -> Iterator[Contradiction]:
@@ -525,7 +555,7 @@ def _check_crashes(scenario: Scenario) -> Iterator[Contradiction]:
         for other_start, other_stop in crashes.get(name, []):
             if start < other_stop and other_start < stop:
                 yield Contradiction(
-                    "E121",
+                    codes.INVALID_INCIDENT_TIME,
                     ("incidents", index, "at"),
                     f"{name} has already crashed, and is down from {other_start:g} s to"
                     f" {other_stop:g} s",
@@ -548,7 +578,7 @@ def _check_twin_names(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[C
     for name in scenario.twins:
         if name not in (*topology.names, *scenario.data.left_out_sites):
             yield Contradiction(
-                "E120",
+                codes.UNKNOWN_TWIN,
                 ("twins", name),
                 "the topology has no such twin",
                 _suggest_twin(name, topology.names),
@@ -557,13 +587,13 @@ def _check_twin_names(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[C
     for index, name in enumerate(scenario.data.permuted_labels):
         if name not in topology.names:
             yield Contradiction(
-                "E120",
+                codes.UNKNOWN_TWIN,
                 ("data", "permuted_labels", index),
                 f"the topology has no twin {name}",
                 _suggest_twin(name, topology.names),
             )
     for problem, fix in find_small_neighbourhoods(scenario, topology):
-        yield Contradiction("E131", ("masks",), problem, fix)
+        yield Contradiction(codes.INVALID_SECURE_GROUP, ("masks",), problem, fix)
     try:
         check_incidents(
             convert_to_seconds(scenario.incidents, get_device_day(scenario)),
@@ -572,7 +602,11 @@ def _check_twin_names(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[C
         )
     except P2pftlError as error:
         fix = error.fix
-        if error.code == "E120" and "'cloud'" in error.problem and scenario.cloud is None:
+        if (
+            error.code == codes.UNKNOWN_TWIN
+            and "'cloud'" in error.problem
+            and scenario.cloud is None
+        ):
             fix = "the scenario has no cloud; add cloud: {use: fedavg}"
         yield Contradiction(error.code, _locate_incident_key(error, text), error.problem, fix)
 
@@ -582,14 +616,14 @@ def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Cont
     for index, name in enumerate(scenario.data.left_out_sites):
         if name in twins or has_domains:
             yield Contradiction(
-                "E128",
+                codes.CONFLICTING_SETTINGS,
                 ("data", "left_out_sites", index),
                 "every domain has a twin" if has_domains else f"{name} is a twin, and would train",
                 "use data.left_out" if has_domains else "name a further site, or use fewer twins",
             )
     if scenario.evaluate.lead not in ("all", *(metric.test for metric in scenario.measured)):
         yield Contradiction(
-            "E128",
+            codes.CONFLICTING_SETTINGS,
             ("evaluate", "lead"),
             "the scenario has no such test",
             "use all" if has_domains else "name a site in data.left_out_sites",

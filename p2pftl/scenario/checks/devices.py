@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.data.cohort import Catalogue, DataSource
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError, P2pftlError, ScenarioError, suggest_name
@@ -133,7 +134,12 @@ def _check_studies(
             f"{fault.kind} changes Hounsfield units, but the {get_policy_name(source)} data are"
             " grey values"
         )
-        raise DataError("E336", problem, where=where, fix="remove it, or use phantom or dicom data")
+        raise DataError(
+            codes.NEEDS_HU_AND_SPACING,
+            problem,
+            where=where,
+            fix="remove it, or use phantom or dicom data",
+        )
     if (
         scenario.arrivals is not None
         and (change := find_rescan_reason(fault.kind, fault.params))
@@ -141,7 +147,10 @@ def _check_studies(
     ):
         problem = f"{fault.kind}: existing images cannot be given {change}"
         raise ScenarioError(
-            "E128", problem, where=where, fix="use phantom data, or leave `arrivals` out"
+            codes.CONFLICTING_SETTINGS,
+            problem,
+            where=where,
+            fix="use phantom data, or leave `arrivals` out",
         )
     for name in fault.params.get("labels", {}):
         known = name in catalogue.classes or (
@@ -150,5 +159,8 @@ def _check_studies(
         if not known:
             fix = suggest_name(name, catalogue.classes)
             raise ScenarioError(
-                "E118", f"{fault.kind}: there is no class {name[:64]!a}", where=where, fix=fix
+                codes.OUT_OF_RANGE,
+                f"{fault.kind}: there is no class {name[:64]!a}",
+                where=where,
+                fix=fix,
             )

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 from annotated_types import Interval
 from pydantic import BaseModel, ConfigDict, Strict, ValidationError
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError
 from p2pftl.tasks.interfaces import TaskPolicy
 
@@ -75,4 +76,4 @@ def check_card_for_task(card: Mapping[str, Any], task: TaskPolicy, where: str) -
 
 def _make_error(key: str, where: str) -> CheckpointError:
     problem = f"its card has no usable {key}"
-    return CheckpointError("E502", problem, where=where, fix="copy it again")
+    return CheckpointError(codes.DAMAGED_STATE, problem, where=where, fix="copy it again")

@@ -7,6 +7,7 @@ from typing import Any
 
 import networkx as nx
 
+from p2pftl import codes
 from p2pftl.attacks.interfaces import list_liars
 from p2pftl.attacks.protocol import FalseRound, Silence
 from p2pftl.registry import get_policy_name
@@ -37,15 +38,20 @@ def find_rule_mistakes(scenario: Scenario, topology: Topology) -> Iterator[Mista
             fewest = min(most.values())
             problem = f"{_describe_shortage(rule, fewest, 0)} ({join_names(too_few)})"
             fix = f"give every twin {needed} neighbours or more, or use fewer `liars`"
-            yield "E130", ("aggregator",), problem, fix
+            yield codes.TOO_FEW_NEIGHBOURS, ("aggregator",), problem, fix
     others = len(topology.names) - 1
     if cloud_rule and others < (needed := cloud_rule.count_needed_neighbours(cloud_rule.liars)):
         fix = f"use {needed + 1} twins or more, or fewer `liars`"
-        yield "E130", ("cloud",), _describe_shortage(cloud_rule, others, 1), fix
+        yield codes.TOO_FEW_NEIGHBOURS, ("cloud",), _describe_shortage(cloud_rule, others, 1), fix
     name = get_policy_name(scenario.knowledge)
     if (rule or cloud_rule) and has_extra_parameters(scenario.knowledge) and name != "proxy":
         problem = f"{name} needs the mean of what twins send, and a robust rule gives none"
-        yield "E128", ("knowledge",), problem, "leave it out, or merge by a mean"
+        yield (
+            codes.CONFLICTING_SETTINGS,
+            ("knowledge",),
+            problem,
+            "leave it out, or merge by a mean",
+        )
 
 
 def describe_robustness(scenario: Scenario, topology: Topology) -> dict[str, Any]:
@@ -66,7 +72,10 @@ def describe_robustness(scenario: Scenario, topology: Topology) -> dict[str, Any
             stands.append(f"{_describe_tolerance(rule, count, 0)} ({who})")
         warnings += _warn_of_absences(scenario, rule, rounds)
         if scenario.knowledge:
-            warnings.append("E164 `knowledge` learns from received models that the rule leaves out")
+            warnings.append(
+                f"{codes.NOT_ROBUST} `knowledge` learns from received models that the rule leaves"
+                " out"
+            )
     if cloud_rule:
         stands.append(f"{_describe_tolerance(cloud_rule, len(twins) - 1, 1)} (cloud)")
     warnings += _warn_of_cloud(scenario, len(twins))
@@ -146,7 +155,7 @@ def _warn_of_liars(scenario: Scenario, rounds: Iterable[Senders]) -> Iterator[st
             heard = f"{count} of {_describe_inputs(neighbours, 0)}"
             there = f"there {'is' if count == 1 else 'are'} {heard}"
             claim = f"{get_policy_name(rule)} is not known to stand liars, and {there}"
-        yield f"E164 {claim}: the attacks may ruin {join_names(names)}"
+        yield f"{codes.NOT_ROBUST} {claim}: the attacks may ruin {join_names(names)}"
 
 
 def _warn_of_absences(
@@ -162,7 +171,8 @@ def _warn_of_absences(
     }
     if names:
         yield (
-            f"E164 {get_policy_name(rule)} needs {format_count(needed, 'update')}, and merges"
+            f"{codes.NOT_ROBUST} {get_policy_name(rule)} needs {format_count(needed, 'update')},"
+            " and merges"
             f" nothing in rounds with fewer: {join_names(sorted(names))}"
         )
 
@@ -174,10 +184,13 @@ def _warn_of_cloud(scenario: Scenario, twins: int) -> Iterator[str]:
     liars = max(map(len, _list_lying_together(scenario, silent=False)), default=0)
     if rule and liars > rule.count_tolerated_liars(twins - 1):
         claim = _describe_tolerance(rule, twins - 1, 1)
-        yield f"E164 the cloud's {claim}, not {liars}: the attacks may ruin every twin"
+        yield (
+            f"{codes.NOT_ROBUST} the cloud's {claim}, not {liars}: the attacks may ruin every twin"
+        )
     elif not rule and (liars or _get_gossip_rule(scenario)):
         yield (
-            f"E164 the cloud's {get_policy_name(scenario.cloud.coordinator)} is not known to stand"
+            f"{codes.NOT_ROBUST} the cloud's {get_policy_name(scenario.cloud.coordinator)} is not"
+            " known to stand"
             " liars, and its answer replaces every model: use cloud: robust"
         )
 
@@ -186,7 +199,8 @@ def _warn_of_false_rounds(scenario: Scenario) -> Iterator[str]:
     liars = list_liars(item for item in scenario.attacks if isinstance(item.attack, FalseRound))
     if isinstance(scenario.pace, Synchronous) and len(liars) > scenario.pace.witnesses:
         yield (
-            f"E164 {len(liars)} twins claim a false round, and can make others skip theirs: set"
+            f"{codes.NOT_ROBUST} {len(liars)} twins claim a false round, and can make others skip"
+            " theirs: set"
             f" pace.witnesses to {len(liars)}"
         )
 
@@ -204,4 +218,7 @@ def _warn_of_cut(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]
     parts = sorted(sorted(part) for part in nx.connected_components(graph))
     if len(parts) > before:
         listed = " | ".join(join_names(part) for part in parts[:5]) + " | ..." * (len(parts) > 5)
-        yield f"E210 the liars cut the honest twins into {len(parts)} groups: {listed}"
+        yield (
+            f"{codes.HONEST_TWINS_DISCONNECTED} the liars cut the honest twins into"
+            f" {len(parts)} groups: {listed}"
+        )

@@ -31,6 +31,7 @@ from pydantic import (
 )
 from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 
+from p2pftl import codes
 from p2pftl.errors import P2pftlError, suggest_name
 from p2pftl.policy_files import (
     REFERENCE_PATTERN,
@@ -145,7 +146,7 @@ def fill_form(cls: type, value: Mapping[str, Any], folder: Path | None, **option
             fix = f"its name is now {renamed}" if renamed else suggest_name(key, allowed)
             if key in _SECTIONS_OF_TASKS and "task" in allowed:
                 fix = f"write task: {{use: {_SECTIONS_OF_TASKS[key]}, ...}}"
-            raise make_validation_error("E109", "unknown key", fix, at=(key,), key=True)
+            raise make_validation_error(codes.UNKNOWN_KEY, "unknown key", fix, at=(key,), key=True)
     checked = build_form(cls, **options).model_validate_json(
         json.dumps(value), strict=True, context={"folder": folder}
     )
@@ -172,7 +173,7 @@ def make_instance(cls: type, given: Mapping[str, Any], folder: Path | None) -> A
         ) from None
     except (ValueError, TypeError) as error:
         raise make_validation_error(
-            "E118",
+            codes.OUT_OF_RANGE,
             f"{cls.__name__} does not accept these values ({type(error).__name__})",
             "see the documentation of this class",
             show_value=False,
@@ -255,18 +256,21 @@ class Policy:
             value = {self.key: value}
         if not isinstance(value, dict):
             raise make_validation_error(
-                "E110",
+                codes.WRONG_TYPE,
                 f"must be a mapping like {{{self.key}: {known[0]}}}",
                 "allowed: " + ", ".join(known),
             )
         name = value.get(self.key)
         if name is None:
             raise make_validation_error(
-                "E110", f"`{self.key}` is missing", "allowed: " + ", ".join(known), show_value=False
+                codes.WRONG_TYPE,
+                f"`{self.key}` is missing",
+                "allowed: " + ", ".join(known),
+                show_value=False,
             )
         if not isinstance(name, str):
             raise make_validation_error(
-                "E112", "must be text", f'quote it: "{name}"', at=(self.key,)
+                codes.AMBIGUOUS_TEXT, "must be text", f'quote it: "{name}"', at=(self.key,)
             )
         folder = get_base_folder(info)
         if ":" in name:
@@ -275,7 +279,10 @@ class Policy:
             cls = _import_policy(self.interface, name, self.key)
         else:
             raise make_validation_error(
-                "E126", f"no such {self.interface}", suggest_name(name, known), at=(self.key,)
+                codes.UNKNOWN_POLICY,
+                f"no such {self.interface}",
+                suggest_name(name, known),
+                at=(self.key,),
             )
         return fill_form(cls, value, folder, use=name, key=self.key, **holder)
 
@@ -305,7 +312,7 @@ class FunctionField:
         if not isinstance(value, str) or ":" not in value:
             choices = ", ".join([*self.names, 'FILE:FUNCTION such as "my_file:my_function"'])
             fix = suggest_name(str(value), self.names) if self.names else ""
-            raise make_validation_error("E112", f"must be {choices}", fix)
+            raise make_validation_error(codes.AMBIGUOUS_TEXT, f"must be {choices}", fix)
         try:
             file, name = find_policy_file(value, get_base_folder(info) or Path())
         except P2pftlError as error:
@@ -333,7 +340,9 @@ def fill_section(cls: type, value: Any, info: ValidationInfo) -> Any:
     """Return an instance of `cls` for the mapping `value`; for errors see `fill_form`."""
     if not isinstance(value, dict):
         raise make_validation_error(
-            "E110", "must be a mapping (key: value)", "allowed: " + ", ".join(list_form_keys(cls))
+            codes.WRONG_TYPE,
+            "must be a mapping (key: value)",
+            "allowed: " + ", ".join(list_form_keys(cls)),
         )
     return fill_form(cls, value, get_base_folder(info))
 
@@ -390,7 +399,11 @@ def _resolve_value(name: str, value: Any, folder: Path | None) -> Any:
     except OSError as error:
         if error.errno == errno.ENAMETOOLONG:
             raise make_validation_error(
-                "E102", "this path is too long", "shorten it", at=(name,), show_value=False
+                codes.FILE_NOT_ACCESSIBLE,
+                "this path is too long",
+                "shorten it",
+                at=(name,),
+                show_value=False,
             ) from None
     return path if isinstance(value, Path) else str(path)
 
@@ -404,7 +417,7 @@ def _import_policy(interface: str, name: str, key: str) -> type:
             f" ({type(error).__name__})"
         )
         raise make_validation_error(
-            "E126",
+            codes.UNKNOWN_POLICY,
             problem,
             "repair or reinstall the package that contains it",
             at=(key,),
@@ -420,7 +433,7 @@ def _load_policy_class(reference: str, folder: Path, protocol: type, key: str) -
         raise make_validation_error(error.code, error.problem, error.fix, at=(key,)) from None
     except (PydanticUserError, NameError) as error:
         raise make_validation_error(
-            "E126",
+            codes.UNKNOWN_POLICY,
             f"the fields of this class cannot be keys of a scenario ({type(error).__name__})",
             "annotate them with int, float, bool, str, tuples of these, or dataclasses",
             at=(key,),

@@ -8,6 +8,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath
 
@@ -57,7 +58,7 @@ def explain_validation_error(
     key = first["loc"][-1] if first["loc"] else ""
     if first["type"] == "missing" and isinstance(key, str):
         return ScenarioError(
-            "E110",
+            codes.WRONG_TYPE,
             f"{format_key_path((*path, key))} is missing",
             where=document.place(path),
             fix=f"add {key}: ...",
@@ -80,8 +81,12 @@ def explain_validation_error(
         for detail in details
         if _locate_value(detail["loc"], document.value) == path
     ]
-    codes = {code for code, _, _ in explanations}
-    code = explanations[0][0] if len(codes) == 1 else ("E118" if "E118" in codes else "E110")
+    found_codes = {code for code, _, _ in explanations}
+    code = (
+        explanations[0][0]
+        if len(found_codes) == 1
+        else (codes.OUT_OF_RANGE if codes.OUT_OF_RANGE in found_codes else codes.WRONG_TYPE)
+    )
     requirements = dict.fromkeys(requirement for _, requirement, _ in explanations)
     problem = "must " + " or ".join(requirements).replace(" or be ", " or ")
     fix = next((fix for _, _, fix in explanations if fix), "")
@@ -135,19 +140,19 @@ def _explain_detail(detail: Mapping[str, Any], value: Any) -> tuple[str, str, st
     """Return code, requirement ("be > 0") and fix for one error of pydantic."""
     kind, ctx = detail["type"], detail.get("ctx", {})
     if kind == "missing":
-        return "E118", "have more entries", ""
+        return codes.OUT_OF_RANGE, "have more entries", ""
     if kind in _BOUNDS:
         sign, name = _BOUNDS[kind]
         bound = ctx[name]
         text = f"{bound:g}" if isinstance(bound, float) else str(bound)
-        return "E118", f"be {sign} {text}", ""
+        return codes.OUT_OF_RANGE, f"be {sign} {text}", ""
     if kind in _SIZES:
         comparison, name, unit = _SIZES[kind]
-        return "E118", f"have {comparison} {ctx[name]} {unit}", ""
+        return codes.OUT_OF_RANGE, f"have {comparison} {ctx[name]} {unit}", ""
     if kind in ("literal_error", "enum"):
         return _explain_choice(ctx.get("expected", ""), value)
     if kind == "multiple_of":
-        return "E118", f"be a multiple of {ctx['multiple_of']}", ""
+        return codes.OUT_OF_RANGE, f"be a multiple of {ctx['multiple_of']}", ""
     return _explain_type(kind, value)
 
 
@@ -156,11 +161,11 @@ def _explain_choice(expected: str, value: Any) -> tuple[str, str, str]:
     requirement = f"be {allowed[0]}" if len(allowed) == 1 else "be one of " + ", ".join(allowed)
     if isinstance(value, bool | int | float):
         text = format_value(value)
-        return "E112", requirement, f'quote it: "{text}"' if text in allowed else ""
+        return codes.AMBIGUOUS_TEXT, requirement, f'quote it: "{text}"' if text in allowed else ""
     if not isinstance(value, str):
-        return "E110", requirement, ""
+        return codes.WRONG_TYPE, requirement, ""
     hint = suggest_name(value, allowed)
-    return "E126", requirement, hint if hint.startswith("did") else ""
+    return codes.UNKNOWN_POLICY, requirement, hint if hint.startswith("did") else ""
 
 
 def _explain_type(kind: str, value: Any) -> tuple[str, str, str]:
@@ -172,15 +177,15 @@ def _explain_type(kind: str, value: Any) -> tuple[str, str, str]:
     )
     requirement = "be " + _KINDS.get(wanted, f"something else ({kind})")
     if wanted in ("string", "path") and isinstance(value, bool | int | float):
-        return "E112", requirement, f'quote it: "{format_value(value)}"'
+        return codes.AMBIGUOUS_TEXT, requirement, f'quote it: "{format_value(value)}"'
     if wanted == "bool" and isinstance(value, str) and value.lower() in _SWITCHES:
         switch = "true" if value.lower() in ("yes", "on", "y") else "false"
-        return "E112", requirement, f"write {switch}"
+        return codes.AMBIGUOUS_TEXT, requirement, f"write {switch}"
     if wanted == "int" and isinstance(value, float) and value.is_integer():
-        return "E110", requirement, f"write {int(value)}"
+        return codes.WRONG_TYPE, requirement, f"write {int(value)}"
     if wanted in ("int", "float") and isinstance(value, str) and _is_numeric(value):
-        return "E110", requirement, "remove the quotes"
-    return "E110", requirement, ""
+        return codes.WRONG_TYPE, requirement, "remove the quotes"
+    return codes.WRONG_TYPE, requirement, ""
 
 
 def _is_numeric(text: str) -> bool:

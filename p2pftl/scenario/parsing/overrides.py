@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, parse_yaml
 
@@ -29,7 +30,10 @@ def apply_overrides(document: Document, overrides: Sequence[str]) -> Document:
         path = tuple(key.strip().split("."))
         if not equals or not all(path):
             raise ScenarioError(
-                "E105", "must be KEY=VALUE", where=place, fix="for example --set fit.lr=0.01"
+                codes.SYNTAX_ERROR,
+                "must be KEY=VALUE",
+                where=place,
+                fix="for example --set fit.lr=0.01",
             )
         document = set_value(document, path, parse_yaml(value, "--set", fixed_place=place), place)
     return document
@@ -164,7 +168,7 @@ def _set_nested(value: Any, path: KeyPath, new: Any, parents: KeyPath, place: st
     if isinstance(value, list):
         if not isinstance(key, int) or key >= len(value):
             raise ScenarioError(
-                "E109",
+                codes.UNKNOWN_KEY,
                 f"{here}.{key}: {here} has {len(value)} entries",
                 where=place,
                 fix="the first entry has the number 0",
@@ -175,7 +179,10 @@ def _set_nested(value: Any, path: KeyPath, new: Any, parents: KeyPath, place: st
         value = {"use": value}  # `aggregator: push_sum` is short for `aggregator: {use: push_sum}`
     if value is not None and not isinstance(value, dict):
         raise ScenarioError(
-            "E109", f"{here} = {value}: has no key {key}", where=place, fix=f"set {here} itself"
+            codes.UNKNOWN_KEY,
+            f"{here} = {value}: has no key {key}",
+            where=place,
+            fix=f"set {here} itself",
         )
     entries = value or {}
     return {**entries, key: _set_nested(entries.get(key), rest, new, (*parents, key), place)}

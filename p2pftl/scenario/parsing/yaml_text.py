@@ -17,6 +17,7 @@ from typing import Any
 
 import yaml
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.terminal_text import CONTROL_CHARACTERS
 
@@ -87,19 +88,21 @@ def parse_scalar(text: str) -> Scalar:
     if text in _TRUE or text in _FALSE:
         return text in _TRUE
     if _NOT_FINITE.fullmatch(text):
-        raise ScalarError("E113", f"{text}: a number must be finite", "write a finite number")
+        raise ScalarError(
+            codes.NON_FINITE_NUMBER, f"{text}: a number must be finite", "write a finite number"
+        )
     if _DATE.fullmatch(text):
-        raise ScalarError("E112", f"{text}: looks like a date", f'quote it: "{text}"')
+        raise ScalarError(codes.AMBIGUOUS_TEXT, f"{text}: looks like a date", f'quote it: "{text}"')
     if _OCTAL.fullmatch(text) and text.strip("+-_0123456789") == "":
         plain = text.replace("_", "").lstrip("+-").lstrip("0") or "0"
         raise ScalarError(
-            "E111",
+            codes.AMBIGUOUS_NUMBER,
             f"{text}: some programs read a number with a leading zero as octal",
             f'write {plain}, or "{text}" for text',
         )
     if _CLOCK.fullmatch(text):
         raise ScalarError(
-            "E111",
+            codes.AMBIGUOUS_NUMBER,
             f"{text}: some programs read this as a number of base 60",
             f'write seconds as one number, or "{text}" for text',
         )
@@ -110,7 +113,9 @@ def _parse_number(text: str) -> Scalar:
     if _INTEGER.fullmatch(text) or _BASED.fullmatch(text):
         if len(text) > 64:
             raise ScalarError(
-                "E118", f"a number of {len(text)} digits is too large", "write at most 64 digits"
+                codes.OUT_OF_RANGE,
+                f"a number of {len(text)} digits is too large",
+                "write at most 64 digits",
             )
         return int(text, 0)
     if not _FLOAT.fullmatch(text) or text in {".", "+", "-"}:
@@ -118,7 +123,9 @@ def _parse_number(text: str) -> Scalar:
     number = float(text)
     if abs(number) == float("inf"):
         raise ScalarError(
-            "E113", f"{text}: too large, a number must be finite", "write a number below 1.8e308"
+            codes.NON_FINITE_NUMBER,
+            f"{text}: too large, a number must be finite",
+            "write a number below 1.8e308",
         )
     is_whole = "." not in text and number.is_integer()  # 1e3 is allowed where 1000 is
     return int(number) if is_whole else number
@@ -146,7 +153,7 @@ def parse_yaml(text: str, name: str, *, fixed_place: str | None = None) -> Docum
             f"a control character (U+{ord(text[error.position]):04X}) at character {error.position}"
         )
         raise ScenarioError(
-            "E107", problem, where=place, fix="save the file as plain UTF-8 text"
+            codes.INVALID_ENCODING, problem, where=place, fix="save the file as plain UTF-8 text"
         ) from None
     except yaml.MarkedYAMLError as error:
         raise _explain_syntax_error(error, name, fixed_place) from None
@@ -161,7 +168,7 @@ def read_document(path: File) -> Document:
     document = parse_yaml(_read_text(path), str(path))
     if document.value is None:
         raise ScenarioError(
-            "E103",
+            codes.EMPTY_FILE,
             "the scenario is empty",
             where=str(path),
             fix="`p2pftl new NAME` writes a starter",
@@ -169,7 +176,7 @@ def read_document(path: File) -> Document:
     if not isinstance(document.value, dict):
         kind = "a list" if isinstance(document.value, list) else "a single value"
         raise ScenarioError(
-            "E104",
+            codes.NOT_A_MAPPING,
             f"the file contains {kind}; a scenario is a mapping (key: value)",
             where=document.place(()),
             fix="start with a line such as `name: my-scenario`",
@@ -182,7 +189,7 @@ def _read_text(path: File) -> str:
         if path.exists() and not path.is_file():
             kind = "a folder" if path.is_dir() else "not a regular file"
             raise ScenarioError(
-                "E102",
+                codes.FILE_NOT_ACCESSIBLE,
                 f"{kind}, a YAML file is needed",
                 where=str(path),
                 fix=_suggest_file_inside(path),
@@ -191,19 +198,22 @@ def _read_text(path: File) -> str:
             data = file.read(MAX_BYTES + 1)
     except FileNotFoundError:
         raise ScenarioError(
-            "E101", "no such scenario", where=str(path), fix=_suggest_scenario(path)
+            codes.SCENARIO_NOT_FOUND,
+            "no such scenario",
+            where=str(path),
+            fix=_suggest_scenario(path),
         ) from None
     except (OSError, ValueError) as error:
         name = errno.errorcode.get(getattr(error, "errno", None) or 0, "EINVAL")
         raise ScenarioError(
-            "E102",
+            codes.FILE_NOT_ACCESSIBLE,
             f"cannot be read ({name})",
             where=str(path),
             fix="check the name and its permissions",
         ) from None
     if len(data) > MAX_BYTES:
         raise ScenarioError(
-            "E117",
+            codes.FILE_TOO_LARGE,
             "larger than 1 MB",
             where=str(path),
             fix="put data into other files, and write their names into the scenario",
@@ -212,7 +222,7 @@ def _read_text(path: File) -> str:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         raise ScenarioError(
-            "E107",
+            codes.INVALID_ENCODING,
             f"not UTF-8 at byte {error.start}",
             where=str(path),
             fix="save the file as plain UTF-8 text",
@@ -285,7 +295,7 @@ class _DocumentBuilder:
         after = next(events)
         if not isinstance(after, yaml.StreamEndEvent):
             self._refuse(
-                "E106",
+                codes.MULTIPLE_DOCUMENTS,
                 "a second document starts here, but a scenario is a single one",
                 self._format_place(after),
                 "keep one document per file",
@@ -310,14 +320,17 @@ class _DocumentBuilder:
             return self._resolve_alias(anchor or "", place)
         if tag := getattr(event, "tag", None):
             self._refuse(
-                "E116",
+                codes.YAML_TAG,
                 f"tag {tag[:40]}: tags are not allowed",
                 place,
                 "remove it; quote the value if it is text",
             )
         if depth > MAX_DEPTH:
             self._refuse(
-                "E115", f"nested deeper than {MAX_DEPTH} levels", place, "a scenario needs about 5"
+                codes.NESTED_TOO_DEEPLY,
+                f"nested deeper than {MAX_DEPTH} levels",
+                place,
+                "a scenario needs about 5",
             )
         if anchor:
             self._anchors[anchor] = None
@@ -331,7 +344,7 @@ class _DocumentBuilder:
             node = _Node(entries, place, "mapping", 1 + sum(entry[2].size for entry in entries))
         if node.size > MAX_VALUES:
             self._refuse(
-                "E114",
+                codes.TOO_MANY_ALIASES,
                 f"aliases expand to more than {MAX_VALUES:,} values",
                 place,
                 "write the values out",
@@ -343,10 +356,15 @@ class _DocumentBuilder:
     def _resolve_alias(self, anchor: str, place: str) -> _Node:
         self._aliases += 1
         if self._aliases > MAX_ALIASES:
-            self._refuse("E114", f"more than {MAX_ALIASES} aliases", place, "write the values out")
+            self._refuse(
+                codes.TOO_MANY_ALIASES,
+                f"more than {MAX_ALIASES} aliases",
+                place,
+                "write the values out",
+            )
         if anchor not in self._anchors:
             self._refuse(
-                "E105",
+                codes.SYNTAX_ERROR,
                 f"*{anchor[:40]}: no such anchor above",
                 place,
                 f"mark the value with &{anchor[:40]} first",
@@ -354,14 +372,17 @@ class _DocumentBuilder:
         node = self._anchors[anchor]
         if node is None:
             raise ScenarioError(
-                "E114", f"*{anchor[:40]} contains itself", where=place, fix="write the values out"
+                codes.TOO_MANY_ALIASES,
+                f"*{anchor[:40]} contains itself",
+                where=place,
+                fix="write the values out",
             )
         return node
 
     def _read_scalar(self, event: yaml.ScalarEvent, place: str) -> Scalar:
         if found := CONTROL_CHARACTERS.search(event.value):  # written as an escape: "\\x1b"
             raise ScenarioError(
-                "E107",
+                codes.INVALID_ENCODING,
                 f"a control character (U+{ord(found[0]):04X}) in a text",
                 where=place,
                 fix="remove it",
@@ -398,7 +419,7 @@ class _DocumentBuilder:
                 continue
             if key in entries:
                 problem = f"{key} is written twice, first at {entries[key][1]}"
-                self._refuse("E108", problem, place, "keep one of them")
+                self._refuse(codes.DUPLICATE_KEY, problem, place, "keep one of them")
             entries[key] = (key, place, node)
         return [*entries.values(), *(entry for key, entry in merged.items() if key not in entries)]
 
@@ -408,21 +429,26 @@ class _DocumentBuilder:
         node = self._read_node(event, events, depth + 1)
         if node.kind != "scalar" or not isinstance(node.content, str):
             subject = f"{node.content}: " if node.kind == "scalar" else ""
-            self._refuse("E112", f"{subject}a key must be text", node.place, "quote it")
+            self._refuse(
+                codes.AMBIGUOUS_TEXT, f"{subject}a key must be text", node.place, "quote it"
+            )
         return str(node.content), node.place
 
     def _list_merged_entries(self, node: _Node) -> list[tuple[str, str, _Node]]:
         parts = node.content if node.kind == "list" else [node]
         if any(part.kind != "mapping" for part in parts):
             self._refuse(
-                "E105", "<< takes a mapping or a list of mappings", node.place, "write <<: *anchor"
+                codes.SYNTAX_ERROR,
+                "<< takes a mapping or a list of mappings",
+                node.place,
+                "write <<: *anchor",
             )
         return [entry for part in parts for entry in part.content]
 
     def _build_value(self, node: _Node, path: KeyPath, into: Document) -> Any:
         if len(path) > MAX_DEPTH:
             self._refuse(
-                "E115",
+                codes.NESTED_TOO_DEEPLY,
                 f"nested deeper than {MAX_DEPTH} levels",
                 node.place,
                 "a scenario needs about 5",
@@ -477,5 +503,5 @@ def _explain_syntax_error(
     opened = error.context_mark
     if opened and ("bracket" in problem or "quote is" in problem) and not fixed:
         problem += f" (opened at line {opened.line + 1}, column {opened.column + 1})"
-    code = "E116" if "tag handle" in parser_message else "E105"
+    code = codes.YAML_TAG if "tag handle" in parser_message else codes.SYNTAX_ERROR
     return ScenarioError(code, problem, where=place, fix=fix)

@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 import psutil
 import ray
 
+from p2pftl import codes
 from p2pftl.errors import DataError, P2pftlError
 from p2pftl.params import Vector
 from p2pftl.policy_files import locate_error
@@ -572,13 +573,15 @@ def _catch_errors(subject: str, act: Callable[[], T]) -> T | ActorFailure:
     except FileNotFoundError as error:
         return ActorFailure(
             DataError(
-                "E301", f"{subject}: a file of its studies is not there", where=locate_error(error)
+                codes.DATA_NOT_FOUND,
+                f"{subject}: a file of its studies is not there",
+                where=locate_error(error),
             )
         )
     except Exception as error:
         return ActorFailure(
             P2pftlError(
-                "E700",
+                codes.TWIN_FAILED,
                 f"{subject} stopped: {type(error).__name__} at {locate_error(error)}",
                 fix="run with --executor local to debug",
             )

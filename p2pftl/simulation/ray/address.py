@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
+from p2pftl import codes
 from p2pftl.errors import UsageError
 
 CONNECT_TIMEOUT = 2.0
@@ -42,7 +43,7 @@ def check_address(address: str | None) -> None:
     place = _find_local_cluster() if address == "auto" else address
     if place is None:
         raise UsageError(
-            "E604",
+            codes.NO_RAY_CLUSTER,
             "no Ray cluster runs on this machine",
             fix=f"start one (ray start --head), give its address, or {USE_LOCAL_HINT}",
         )
@@ -55,7 +56,7 @@ def check_address(address: str | None) -> None:
     found = _ADDRESS_PATTERN.fullmatch(place)
     if found is None or not 0 < int(found["port"]) < 65536:
         raise UsageError(
-            "E604",
+            codes.NO_RAY_CLUSTER,
             f"the address {place!r} is no HOST:PORT",
             fix=f"for instance 10.0.0.5:6379, or auto; {hint}",
         )
@@ -66,7 +67,7 @@ def check_address(address: str | None) -> None:
     answer = _probe_cluster(host, port, "")
     if answer == "other":
         raise UsageError(
-            "E604",
+            codes.NO_RAY_CLUSTER,
             f"something answers at {place}, but not Ray",
             fix=f"{hint}, or {USE_LOCAL_HINT}",
         )
@@ -80,7 +81,7 @@ def check_address(address: str | None) -> None:
             f" {'this user has another' if token else 'this user has none'}"
         )
         raise UsageError(
-            "E606",
+            codes.RAY_TOKEN_REQUIRED,
             problem,
             fix=(
                 "set RAY_AUTH_TOKEN or RAY_AUTH_TOKEN_PATH (ray get-auth-token on the cluster"
@@ -95,7 +96,7 @@ def _check_port(place: str, host: str, port: int, hint: str) -> None:
         socket.create_connection((host, port), timeout=CONNECT_TIMEOUT).close()
     except (OSError, UnicodeError) as error:
         raise UsageError(
-            "E604",
+            codes.NO_RAY_CLUSTER,
             f"no Ray cluster at {place} ({type(error).__name__})",
             fix=f"{hint}, or {USE_LOCAL_HINT}",
         ) from None

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import ray
 
+from p2pftl import codes
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.errors import UsageError
 from p2pftl.simulation import processes
@@ -99,7 +100,7 @@ class RayCluster:
             self.stop()
             problem = f"no Ray cluster at {self.address or 'this machine'} ({type(error).__name__})"
             raise UsageError(
-                "E604", problem, fix="check --address, or use --executor local"
+                codes.NO_RAY_CLUSTER, problem, fix="check --address, or use --executor local"
             ) from error
         except BaseException:  # Ctrl-C while Ray starts
             self.stop()

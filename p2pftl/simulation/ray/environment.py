@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from p2pftl import codes
 from p2pftl.errors import UsageError
 from p2pftl.simulation.reaper import start_reaper
 
@@ -55,7 +56,7 @@ def create_private_folder() -> Path:
         folder = tempfile.mkdtemp(prefix="p2pftl-", dir=system if fits else "/tmp")
     except OSError as error:
         raise UsageError(
-            "E605",
+            codes.INVALID_TEMP_FOLDER,
             f"Ray has no temporary folder (errno {error.errno})",
             fix=f"set TMPDIR to a folder that can be written, with up to {MAX_TEMPORARY_PATH}"
             " letters in its path, all of them ASCII",

@@ -19,6 +19,7 @@ from typing import Any
 import ray
 from ray.exceptions import ActorUnschedulableError, RayActorError, RayError, RayTaskError
 
+from p2pftl import codes
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
 from p2pftl.params import Vector
 from p2pftl.protocol.event_queue import StepResult
@@ -176,7 +177,7 @@ class RaySwarm:
             )
             if not done:
                 raise UsageError(
-                    "E610",
+                    codes.PROCESS_DIED,
                     f"{len(starting)} actors did not start in {ACTOR_TIMEOUT:.0f} s",
                     fix="raise twins_per_actor",
                 )
@@ -236,7 +237,7 @@ class RaySwarm:
         replacement = self._actors.restart_actor(names, record) if again else None
         if replacement is None:
             raise UsageError(
-                "E610",
+                codes.PROCESS_DIED,
                 f"the process of {', '.join(names[:4])} died while {activity}"
                 + (f", {record.deaths + 1} times" if record.deaths else ""),
                 fix="free some memory, or raise twins_per_actor",
@@ -281,10 +282,13 @@ class RaySwarm:
                 raise ScenarioError(cause.code, problem, fix=cause.fix) from None
             problem = f"the process of {', '.join(names[:4])} died while reading its studies"
             raise UsageError(
-                "E610", problem, fix="free some memory, or raise twins_per_actor"
+                codes.PROCESS_DIED, problem, fix="free some memory, or raise twins_per_actor"
             ) from error
         except P2pftlError as error:
-            if error.code not in ("E301", "E307") or len(self.cluster.machines()) == 1:
+            if (
+                error.code not in (codes.DATA_NOT_FOUND, codes.PERMISSION_DENIED)
+                or len(self.cluster.machines()) == 1
+            ):
                 raise
             fix = (
                 "give every machine the data at the same path, or start Ray where they lie with"
@@ -350,7 +354,7 @@ class RaySwarm:
             news: ActorNews = ray.get(ref)
         except RayTaskError as error:
             raise P2pftlError(
-                "E700",
+                codes.TWIN_FAILED,
                 f"an actor stopped: {type(error.cause).__name__}",
                 fix="run with --executor local to debug",
             ) from None
@@ -452,7 +456,7 @@ class RaySwarm:
         self._forget_actor(number, [name])
         if not self._actors.kill_actor(number):
             raise P2pftlError(
-                "E701",
+                codes.PROCESS_HANGS,
                 f"the process of {name} does not end",
                 fix="look for a stopped process on this machine",
             )
@@ -462,7 +466,7 @@ class RaySwarm:
         for is_last in (False, True):
             number = self._replacements[name]
             if number is None:
-                raise P2pftlError("E702", "no machine that is up holds its data")
+                raise P2pftlError(codes.TWIN_UNREACHABLE, "no machine that is up holds its data")
             try:
                 step = self._revive_in_actor(number, name, incarnation, at)
             except RayError as error:
@@ -470,7 +474,8 @@ class RaySwarm:
                 # try again only if its machine was lost meanwhile
                 if is_last or not isinstance(error, ActorUnschedulableError):
                     raise P2pftlError(
-                        "E702", f"its new process gave no answer ({type(error).__name__})"
+                        codes.TWIN_UNREACHABLE,
+                        f"its new process gave no answer ({type(error).__name__})",
                     ) from error
             else:
                 self._actor_numbers[name] = number
@@ -486,13 +491,13 @@ class RaySwarm:
         try:
             step: StepResult = _get_actor_result(ref, timeout=ACTOR_TIMEOUT)
         except CheckpointError as error:
-            if error.code != "E501" or len(self.cluster.machines()) == 1:
+            if error.code != codes.RUN_NOT_FOUND or len(self.cluster.machines()) == 1:
                 raise
             problem = (
                 "its saved state is not where it lives now; --out must be a folder that all"
                 " machines share"
             )
-            raise CheckpointError("E501", problem) from error
+            raise CheckpointError(codes.RUN_NOT_FOUND, problem) from error
         del self._replacements[name]
         return step
 
@@ -562,7 +567,9 @@ def _translate_death() -> Iterator[None]:
     try:
         yield
     except RayActorError as error:
-        raise CheckpointError("E610", "a process died while the run was saved") from error
+        raise CheckpointError(
+            codes.PROCESS_DIED, "a process died while the run was saved"
+        ) from error
 
 
 def _get_actor_result(ref: Any, timeout: float | None = None) -> Any:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from p2pftl import codes
 from p2pftl.errors import UsageError
 
 DeviceChoice = Literal["auto", "cpu", "cuda"]
@@ -81,7 +82,7 @@ def place_workers(
     gpus = device != "cpu" and any(machine.gpus for machine in machines)
     if device == "cuda" and not gpus:
         raise UsageError(
-            "E611",
+            codes.NO_GPU_IN_CLUSTER,
             "the device is cuda, and no machine of this Ray cluster has a GPU",
             fix="device: auto",
         )

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.params import ParameterLayout
 from p2pftl.protocol.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
@@ -34,7 +35,7 @@ class RobustCloud:
     def __post_init__(self) -> None:
         if not isinstance(self.rule, RobustAggregator) or self.rule.trusts_own_model:
             raise ScenarioError(
-                "E128",
+                codes.CONFLICTING_SETTINGS,
                 "`rule` must be a robust rule that needs no model of its own",
                 fix="allowed: geometric_median, krum, median, multi_krum, trimmed_mean",
             )

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Interval, Le
 
+from p2pftl import codes
 from p2pftl.data.cohort import DataSource, ImageLocation, Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import REGION_SOURCES, Domains, convert_to_grey, domain_of
@@ -104,7 +105,7 @@ class UniversalFusion:
         common = sum(sample.location in twin_places for sample in samples)
         if common:
             raise DataError(
-                "E306",
+                codes.PATIENT_IDENTITY,
                 f"{common} of the cloud's images belong to a twin",
                 where="cloud.images",
                 fix="use other images, or leave `images` out to use phantoms",
@@ -118,7 +119,7 @@ class UniversalFusion:
             FrameError: E413 if it is not
         """
         if upload.ranges != layout.ranges(layout.names_in_groups(0, layout.depth - 2)):
-            raise FrameError("E413", "something other than an encoder")
+            raise FrameError(codes.MODEL_MISMATCH, "something other than an encoder")
 
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory

@@ -18,6 +18,7 @@ from typing import IO, TYPE_CHECKING
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.errors import UsageError
@@ -154,7 +155,7 @@ def _receive_slices(renderer: subprocess.Popen[bytes], request: RenderRequest) -
 def _make_renderer_error(renderer: subprocess.Popen[bytes]) -> UsageError:
     renderer.kill()
     return UsageError(
-        "E610",
+        codes.PROCESS_DIED,
         f"a process that draws the phantom ended with {renderer.wait()}",
         fix="free some memory and run again",
     )

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Interval
 
+from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.data.boxes import BoxCohort, Boxes, find_bounding_slices, label_images, project_boxes
 from p2pftl.data.cohort import Catalogue, DataSource, ProgressCallback, Sample, Shard
@@ -126,7 +127,10 @@ class PhantomBoxes(DataSource):
             where = f"phantom cache: image {row + 1} of the {len(samples)} asked for"
             if sample.file.startswith("phantom:"):
                 raise DataError(
-                    "E301", "does not exist yet", where=where, fix="call prepare() first"
+                    codes.DATA_NOT_FOUND,
+                    "does not exist yet",
+                    where=where,
+                    fix="call prepare() first",
                 )
             pixels[row], image_boxes, side = _read_cached_image(
                 Path(sample.file), sample.index, where
@@ -292,7 +296,10 @@ def _read_cached_image(
         boxes = arrays["boxes"][arrays["rows"] == index]
         return arrays["pixels"][index], boxes, float(arrays["pixel_mm"])
     raise DataError(
-        "E330", "cannot be read", where=where, fix="delete the cache folder and run again"
+        codes.UNREADABLE_IMAGE,
+        "cannot be read",
+        where=where,
+        fix="delete the cache folder and run again",
     )
 
 

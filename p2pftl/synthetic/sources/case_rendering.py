@@ -15,6 +15,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import IO, Any, ClassVar, Protocol
 
+from p2pftl import codes
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.data.cohort import ProgressCallback
 from p2pftl.errors import UsageError
@@ -76,7 +77,7 @@ def _render_missing_cases(module: str, missing: Mapping[Path, Case]) -> Iterator
             response = renderer.stdout.readline()
             if not response:
                 raise UsageError(
-                    "E610",
+                    codes.PROCESS_DIED,
                     f"a process that draws the phantom ended with {renderer.wait()}",
                     fix="free some memory and run again",
                 )

@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Interval
 
+from p2pftl import codes
 from p2pftl.data.cohort import (
     Catalogue,
     Cohort,
@@ -138,7 +139,10 @@ class Phantom(DataSource):
             where = f"phantom cache: slice {row + 1} of the {len(samples)} asked for"
             if sample.file.startswith("phantom:"):
                 raise DataError(
-                    "E301", "does not exist yet", where=where, fix="call prepare() first"
+                    codes.DATA_NOT_FOUND,
+                    "does not exist yet",
+                    where=where,
+                    fix="call prepare() first",
                 )
             with open_dicom_file(Path(sample.file), where) as file:
                 header, data = parse_header(file, where)
@@ -147,7 +151,10 @@ class Phantom(DataSource):
             if hu.shape != pixels.shape[1:]:
                 problem = f"is {hu.shape[0]} pixels wide, not {self.size}"
                 raise DataError(
-                    "E315", problem, where=where, fix="delete the cache folder and run again"
+                    codes.INVALID_IMAGE_SIZE,
+                    problem,
+                    where=where,
+                    fix="delete the cache folder and run again",
                 )
             pixels[row] = np.rint(hu)
         labels = np.array([sample.label for sample in samples], np.int64)
@@ -211,7 +218,7 @@ def draw_labels(task: PhantomTask, patients: int, seed: int) -> list[int]:
     classes = len(TASK_CLASSES[task])
     if patients < 2 * classes:
         raise DataError(
-            "E304",
+            codes.TOO_FEW_PATIENTS,
             f"{patients} patients for {classes} classes",
             where="data.patients",
             fix=f"at least {2 * classes}",
@@ -276,7 +283,7 @@ def get_cache_folder(cache: str) -> Path:
 def make_cache_error(reason: str) -> DataError:
     """Return the error for a cache folder that cannot be written."""
     return DataError(
-        "E307",
+        codes.PERMISSION_DENIED,
         f"the phantom cache cannot be written ({reason})",
         where="data.cache",
         fix="set data.cache or P2PFTL_CACHE",
@@ -406,7 +413,7 @@ def _read_render_request(folder: Path) -> tuple[RenderRequest, float]:
     except (OSError, ValueError, KeyError, TypeError):
         pass
     raise DataError(
-        "E301",
+        codes.DATA_NOT_FOUND,
         "the anatomy of a series is missing",
         where="phantom cache",
         fix="delete the cache folder and run again",
@@ -418,7 +425,7 @@ def _read_anatomy(path: Path, request: RenderRequest) -> npt.NDArray[np.int16]:
     anatomy = np.fromfile(path, "<i2") if path.is_file() else np.empty(0, np.int16)
     if anatomy.size != np.prod(shape):
         raise DataError(
-            "E315",
+            codes.INVALID_IMAGE_SIZE,
             "the anatomy of a series is cut short",
             where="phantom cache",
             fix="delete the cache folder and run again",

@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Interval
 
+from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, DataSource, ProgressCallback, Sample, Shard, Window
 from p2pftl.data.findings import Finding
@@ -84,7 +85,7 @@ class PhantomVolumes(DataSource):
         missing = [name for name, count in twins.items() if not count]
         if missing:
             raise DataError(
-                "E304",
+                codes.TOO_FEW_PATIENTS,
                 f"no twin has contoured {', '.join(missing)}",
                 where="data.contours",
                 fix="add it to a twin",
@@ -93,7 +94,7 @@ class PhantomVolumes(DataSource):
             f"{name} {n} of {len(scanners)}" for name, n in twins.items() if n < len(scanners)
         ]
         problem = f"twins that have contoured a structure: {', '.join(partial)}"
-        notes = (str(Finding("E345", problem)),) if partial else ()
+        notes = (str(Finding(codes.PARTIAL_CONTOURS, problem)),) if partial else ()
         samples = tuple(
             Sample(f"phantom:{patient}", 0, 0, f"p{patient:04d}")
             for patient in range(self.patients)
@@ -143,7 +144,10 @@ class PhantomVolumes(DataSource):
             where = f"phantom cache: volume {row + 1} of the {len(samples)} asked for"
             if sample.file.startswith("phantom:"):
                 raise DataError(
-                    "E301", "does not exist yet", where=where, fix="call prepare() first"
+                    codes.DATA_NOT_FOUND,
+                    "does not exist yet",
+                    where=where,
+                    fix="call prepare() first",
                 )
             volume, mask = read_cached_volume(Path(sample.file), where)
             volumes.append(volume)
@@ -166,7 +170,7 @@ class PhantomVolumes(DataSource):
         for name in self.contours:
             if name not in twins:
                 raise DataError(
-                    "E303",
+                    codes.SCANNER_MISMATCH,
                     f"{name} is not a twin",
                     where="data.contours",
                     fix=suggest_name(name, twins),
@@ -265,7 +269,10 @@ def read_cached_volume(path: Path, where: str) -> tuple[Volume, StructureMask]:
     ):
         return arrays["volume"], arrays["mask"]
     raise DataError(
-        "E330", "cannot be read", where=where, fix="delete the cache folder and run again"
+        codes.UNREADABLE_IMAGE,
+        "cannot be read",
+        where=where,
+        fix="delete the cache folder and run again",
     )
 
 

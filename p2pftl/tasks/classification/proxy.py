@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pftl import codes
 from p2pftl.learning.distillation.losses import PeerModel, fit_with_distillation
 from p2pftl.learning.interfaces import CurrentData, FitDiverged, FitResult, OptimizerState, Teacher
 from p2pftl.learning.networks.models import Model
@@ -70,7 +71,7 @@ class ProxyTask(ExtendedParametersTask[Proxy]):
         proxy_vector = loss.peer_vector
         if not np.isfinite(proxy_vector).all():
             raise FitDiverged(
-                "E340",
+                codes.TRAINING_DIVERGED,
                 f"{task.name}, round {round}: the proxy diverged",
                 fix="lower the learning rate",
             )

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import layer_norm
 
+from p2pftl import codes
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import FitDiverged
 from p2pftl.learning.optimizer import FlatOptimizer
@@ -124,7 +125,7 @@ def distil_encoders(
     student = model.to_vector()
     if not np.isfinite(student).all():
         raise FitDiverged(
-            "E340",
+            codes.TRAINING_DIVERGED,
             "the fusion of encoders diverged",
             fix=f"lower its lr, for example to {fusion.lr / 10:g}",
         )

@@ -12,6 +12,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from p2pftl import codes
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import DataError
 from p2pftl.learning.augmentation import augment_images
@@ -119,7 +120,9 @@ def draw_masks(n: int, side: int, masking: Masking, generator: np.random.Generat
     if side % ENCODER_STRIDE or side % masking.unit:
         fix = f"choose a size that both {ENCODER_STRIDE} and masking.unit = {masking.unit} divide"
         raise DataError(
-            "E315", f"images {side} pixels wide cannot be masked in whole squares", fix=fix
+            codes.INVALID_IMAGE_SIZE,
+            f"images {side} pixels wide cannot be masked in whole squares",
+            fix=fix,
         )
     across = side // masking.unit
     hidden = max(1, round(masking.ratio * across**2))

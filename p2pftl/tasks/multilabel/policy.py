@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl import codes
 from p2pftl.data.cohort import Catalogue, Cohort
 from p2pftl.errors import DataError
 from p2pftl.metrics import Metric, MetricSet
@@ -47,7 +48,7 @@ class Multilabel(TargetTask):
         """
         if catalogue.amounts:
             raise DataError(
-                "E333",
+                codes.INVALID_LABEL,
                 f"{catalogue.amounts[0]} has other values than 0 and 1",
                 where="data.targets",
                 fix="write 0, 1, or nothing if unknown; for other numbers use `task: regression`",

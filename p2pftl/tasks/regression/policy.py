@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt
 
+from p2pftl import codes
 from p2pftl.data.cohort import Catalogue, Cohort
 from p2pftl.errors import DataError
 from p2pftl.learning.config import Recipe
@@ -62,7 +63,7 @@ class Regression(TargetTask):
         """
         if len(catalogue.classes) > 1:
             raise DataError(
-                "E333",
+                codes.INVALID_LABEL,
                 f"{len(catalogue.classes)} values for each image, and regression estimates one",
                 where="data.targets",
                 fix=f"for example targets: [{catalogue.classes[0]}]",

@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Interval, Le, MultipleOf
 
+from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Recipe
 from p2pftl.metrics import Metric, MetricSet
@@ -103,14 +104,14 @@ class Segmentation(NetworkTask):
             object.__setattr__(self, "width", DEFAULT_WIDTHS[self.dimensions])
         if len(self.window) != self.dimensions:
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 f"patch has {len(self.window)} sides, but dimensions is {self.dimensions}",
                 fix=f"for example patch: {list(DEFAULT_PATCHES[self.dimensions])}",
             )
 
         if self.context and self.dimensions == 3:
             raise ScenarioError(
-                "E118",
+                codes.OUT_OF_RANGE,
                 "context is for slices, but dimensions is 3: a volume has its neighbours in it",
                 fix="leave context out, or use dimensions: 2",
             )
