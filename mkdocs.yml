@@ -74,9 +74,9 @@ nav:
       - Watch a real scanner: twin-sync.md
   - Trust:
       - What is protected: trust.md
-      - Sign and seal frames: signing.md
-      - Test against liars: robust.md
-      - Hide models in sums: masks.md
+      - Sign and seal messages: signing.md
+      - Test against attackers: robust.md
+      - Hide models in sums: secure-aggregation.md
       - Protect patients, and audit it: privacy.md
   - Reference:
       - Commands: commands.md

@@ -1,7 +1,7 @@
 """What conducting costs per event, by the number of twins: a toy task through Conductor, LocalSwarm
 and Record, on one core.
 
-Every case has twins of unequal speed (1x to 8x) and frames of 68 bytes of payload; nothing is
+Every case has twins of unequal speed (1x to 8x) and messages of 68 bytes of payload; nothing is
 learnt, torch is not loaded. Each figure comes from a process of its own, so that its peak memory is
 its own.
 
@@ -29,7 +29,7 @@ import numpy as np
 from benchmarks.results import save
 from p2pftl.learning.interfaces import (
     CurrentData,
-    FitResult,
+    LocalTrainingResult,
     OptimizerState,
     RoundWorkload,
     Teacher,
@@ -64,7 +64,7 @@ CASES: dict[str, tuple[Callable[..., Ring | Epidemic], Pace]] = {
     "epidemic, synchronous": (partial(Epidemic, s=2), Synchronous()),
 }
 EVENTS_OF_A_ROUND = 9
-"""Of one twin with two neighbours: fit begun and done, two frames sent, two heard, merged, scored,
+"""Of a twin with two neighbours: training begun and done, two sent, two received, merged, scored,
 round done.
 """
 
@@ -87,15 +87,15 @@ class Toy:
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         return RoundWorkload(self.layout.names, self.samples, self.samples)
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
-        return FitResult(vector * np.float32(0.99), 0.5, self.samples, 1, 1.0)
+    ) -> LocalTrainingResult:
+        return LocalTrainingResult(vector * np.float32(0.99), 0.5, self.samples, 1, 1.0)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         return {"accuracy": 0.5} if split == "test" else {}

@@ -69,7 +69,7 @@ def timed_round(
     """Fit and score every twin; return seconds, the models, their scores."""
     started, ends, scores = time.perf_counter(), [], []
     for task, vector in zip(crew, vectors, strict=True):
-        ends.append(task.fit(vector, round, CurrentData(), None).vector)
+        ends.append(task.train_locally(vector, round, CurrentData(), None).vector)
         scores.append(task.score(ends[-1], "test", CurrentData(), round))
     return time.perf_counter() - started, ends, scores
 

@@ -160,8 +160,10 @@ def run_checkout(source: str, *, only: str, variants: bool) -> Results:
         checkout, packages = Path(name, "checkout"), Path(name, "packages")
         copy_checkout(source, checkout)
         # Policies are entry points, so each checkout needs its own installed metadata.
-        install = ["install", "--no-deps", "--no-build-isolation", "--target", packages, checkout]
-        subprocess.run([sys.executable, "-m", "pip", *install], check=True, capture_output=True)
+        install = ["install", "--no-deps", "--no-build-isolation", f"--target={packages}"]
+        subprocess.run(
+            [sys.executable, "-m", "pip", *install, checkout], check=True, capture_output=True
+        )
         prepared = prepare_runs(checkout, variants=variants)
         runs = {run: arguments for run, arguments in prepared if re.search(only, run)}
         commands = [

@@ -15,7 +15,7 @@ import yaml
 
 from benchmarks.watch import Watched, watch
 from benchmarks.workload import Workload
-from p2pftl.events import Event, FitStarted, FrameSent, RoundDone, RunFinished, RunPlanned
+from p2pftl.events import Event, MessageSent, RoundDone, RunFinished, RunPlanned, TrainingStarted
 from p2pftl.results.record import EVENTS_FILE, read_events
 
 GIGABYTE = 1e9
@@ -113,12 +113,12 @@ def _told(
         if isinstance(event, RoundDone):
             ends[event.round] = max(wall, ends.get(event.round, 0.0))
     rounds = [ends[number] for number in sorted(ends)]
-    start = min(wall for wall, event in events if isinstance(event, FitStarted))
+    start = min(wall for wall, event in events if isinstance(event, TrainingStarted))
     stop = max(wall for wall, event in events if not isinstance(event, RunFinished))
     window = (seen.appeared + start, seen.appeared + stop)
     width = cores * (stop - start)
     plan = next(event for _, event in events if isinstance(event, RunPlanned))
-    frames = sum(isinstance(event, FrameSent) for _, event in events)
+    frames = sum(isinstance(event, MessageSent) for _, event in events)
     return Measured(
         # after the last fit nobody fits on
         round_s=[b - a for a, b in pairwise(rounds[:-1])] or [b - a for a, b in pairwise(rounds)],

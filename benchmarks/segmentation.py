@@ -67,7 +67,7 @@ def build_twin(volumes: VolumeCohort, steps: int) -> Callable[[int], None]:
     task = Segmentation(dimensions=3, patch=PATCH).build_task(setup)
 
     def run_round(round: int) -> None:
-        task.fit(task.initial_parameters(), round, CurrentData(), None)
+        task.train_locally(task.initial_parameters(), round, CurrentData(), None)
 
     return run_round
 
@@ -105,8 +105,8 @@ def measure(steps: int, rounds: int) -> list[dict[str, Any]]:
             seconds[way].append(time.process_time() - started)
     ratios = [one / other for one, other in zip(*seconds.values(), strict=True)][1:]
     return [
-        *({"fit": way, "steps": steps, "fit_s": took[1:]} for way, took in seconds.items()),
-        {"fit": "p2pftl over loop", "steps": steps, "ratio": ratios},
+        *({"training": way, "steps": steps, "fit_s": took[1:]} for way, took in seconds.items()),
+        {"training": "p2pftl over loop", "steps": steps, "ratio": ratios},
     ]
 
 
@@ -120,7 +120,9 @@ def main() -> None:
     rows = measure(chosen.steps, chosen.rounds)
     for row in rows:
         value = statistics.median(row.get("fit_s") or row["ratio"])
-        print(f"{row['fit']:>16s}: {value:.3f}{' s of processor time' if 'fit_s' in row else ''}")
+        print(
+            f"{row['training']:>16s}: {value:.3f}{' s of processor time' if 'fit_s' in row else ''}"
+        )
     if chosen.out:
         save(chosen.out, "segmentation", rows)
 

@@ -2,8 +2,8 @@
 
 All twins run in this process. The calls that sign, verify, seal and open are timed within the run,
 so both sides of the share feel the same load of the machine. The receiver's hash of the payload is
-timed apart: frames between processes need it without signature and seal, too, and only twins in one
-process are spared it.
+timed apart: messages between processes need it without signature and seal, too, and only twins in
+one process are spared it.
 
 python -m benchmarks.signing [--seeds 5] [--rounds 6] [--out FILE.json]
 """
@@ -27,9 +27,9 @@ import yaml
 
 from benchmarks.results import save
 from benchmarks.workload import Workload, scenario, write_noise
-from p2pftl.events import FrameSent
-from p2pftl.protocol.security.encryption import FrameSealer
-from p2pftl.protocol.security.signing import FrameSigner
+from p2pftl.events import MessageSent
+from p2pftl.protocol.security.encryption import MessageCipher
+from p2pftl.protocol.security.signing import MessageSigner
 from p2pftl.protocol.transport.messages import hash_payload
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
@@ -48,11 +48,11 @@ CASES = {
     ),
 }
 TIMED = (
-    ("signing", FrameSigner, "sign_head"),
-    ("signing", FrameSigner, "verify"),
-    ("signing", FrameSigner, "verify_witnesses"),
-    ("sealing", FrameSealer, "seal"),
-    ("sealing", FrameSealer, "open"),
+    ("signing", MessageSigner, "sign_head"),
+    ("signing", MessageSigner, "verify"),
+    ("signing", MessageSigner, "verify_witnesses"),
+    ("sealing", MessageCipher, "encrypt"),
+    ("sealing", MessageCipher, "open"),
 )
 
 
@@ -81,14 +81,14 @@ def time_calls() -> Iterator[dict[str, float]]:
 
 
 def measure_run(work: Workload, topology: str, seed: int, folder: Path) -> dict[str, float]:
-    """Return the cost of a sealed run; shares are of its processor time without the timed calls."""
+    """Return the cost of an encrypted run; shares are of its CPU time without the timed calls."""
     write_noise(folder / "noise.npz", work)
     described = scenario(
         work,
         folder / "noise.npz",
         seed=seed,
         topology={"use": topology, "twins": work.twins},
-        security={"seal": "on"},
+        security={"encrypt": "on"},
     )
     (folder / "bench.yaml").write_text(yaml.safe_dump(described))
     plan = compile_plan(load_scenario(folder / "bench.yaml")).prepare_data(lambda *_: None)
@@ -99,11 +99,11 @@ def measure_run(work: Workload, topology: str, seed: int, folder: Path) -> dict[
         counts = Counter(type(event) for event in Conductor(plan.world, swarm, first))
         rest = time.process_time() - started - sum(seconds.values())
     return {
-        "frame_mb": 4e-6 * plan.layout.size,
+        "message_mb": 4e-6 * plan.layout.size,
         "round_ms": 1e3 * rest / work.rounds / work.twins,
         "both_share": (seconds["signing"] + seconds["sealing"]) / rest,
         **{f"{part}_share": spent / rest for part, spent in seconds.items()},
-        **{f"{part}_ms": 1e3 * spent / counts[FrameSent] for part, spent in seconds.items()},
+        **{f"{part}_ms": 1e3 * spent / counts[MessageSent] for part, spent in seconds.items()},
     }
 
 
@@ -111,11 +111,11 @@ def describe_cost(figures: dict[str, list[float]]) -> str:
     """Return the means over the seeds as one line, with the range of the total share."""
     mean, both = {key: fmean(values) for key, values in figures.items()}, figures["both_share"]
     parts = (
-        f"{part} {mean[f'{part}_share']:.2%} ({mean[f'{part}_ms']:.2f} ms a frame)"
+        f"{part} {mean[f'{part}_share']:.2%} ({mean[f'{part}_ms']:.2f} ms a message)"
         for part in ("signing", "sealing", "hashing")
     )
     return (
-        f"{mean['frame_mb']:.2f} MB, {mean['round_ms']:.0f} ms a twin and round; signing and"
+        f"{mean['message_mb']:.2f} MB, {mean['round_ms']:.0f} ms a twin and round; signing and"
         f" sealing {mean['both_share']:.2%} ({min(both):.2%} to {max(both):.2%}); "
     ) + ", ".join(parts)
 

@@ -56,7 +56,7 @@ def rounds_table(rows: Sequence[Row]) -> str:
 
 
 def bytes_table(rows: Sequence[Row]) -> str:
-    """Bytes on the wire over 4 bytes x shared elements x frames."""
+    """Bytes on the wire over 4 bytes x shared elements x messages."""
     lines = [
         [row["model"], row["twins"], f"{row['bytes_x_ideal']:.4f}"]
         for row in rows

@@ -65,7 +65,7 @@ def scenario(work: Workload, archive: Path, **changes: Any) -> dict[str, Any]:
             "validation": 1e-6,
         },
         "model": {"backbone": MODELS[work.model]},
-        "fit": {"lr": LR, "momentum": 0.0, "batch": work.batch, "epochs": 1},
+        "training": {"lr": LR, "momentum": 0.0, "batch": work.batch, "epochs": 1},
         "mixing": "metropolis",
         **changes,
     }

@@ -37,7 +37,7 @@ PUBLIC_PER_CLASS = 2
 Settings = dict[str, Any]
 Sides = dict[str, list[Settings]]  # the settings that each side may try; the first has no privacy
 
-RATES = [{"fit": {"lr": rate}} for rate in (0.001, 0.003, 0.01, 0.03)]
+RATES = [{"training": {"lr": rate}} for rate in (0.001, 0.003, 0.01, 0.03)]
 FIRST_ATTEMPT: Sides = {
     "no privacy": RATES,
     "epsilon 8": [{**rate, "privacy": {"epsilon": 8}} for rate in RATES],
@@ -47,7 +47,7 @@ FIRST_TUNING_SEEDS, SECOND_TUNING_SEEDS = (0,), (0, 6, 7)
 FULL_BATCH = 4096
 SECOND_ATTEMPT: Sides = {
     "no privacy": [
-        {"fit": {"lr": rate, "batch": batch, "epochs": epochs}}
+        {"training": {"lr": rate, "batch": batch, "epochs": epochs}}
         for (batch, epochs), rate in product(
             ((32, 3), (FULL_BATCH, 6)), (0.001, 0.003, 0.01, 0.03, 0.1, 0.3)
         )
@@ -55,7 +55,7 @@ SECOND_ATTEMPT: Sides = {
     **{
         f"epsilon 8 per {unit}": [
             {
-                "fit": {"optimizer": "sgd", "momentum": 0, "batch": FULL_BATCH}
+                "training": {"optimizer": "sgd", "momentum": 0, "batch": FULL_BATCH}
                 | {"lr": step / clip, "epochs": steps},
                 "privacy": {"epsilon": 8, "clip": clip, "unit": unit},
             }
@@ -101,19 +101,19 @@ def list_studies(data: Path, out: Path) -> dict[str, tuple[Settings, Sides, Sequ
         "checkpoint": {"seconds": None},
         "models": "trained",
     }
-    fit = {"optimizer": "adam", "reset_optimizer": False, "decay": 0.85}
+    training = {"optimizer": "adam", "reset_optimizer": False, "decay": 0.85}
     manifest = data / "sars_cov2_ct" / "manifest.csv"
     set_public_patients_aside(manifest, weights, out)
     slices = {"use": "images", "size": 128, "test": 0.25, "validation": 0.3}
     pneumonia = {
         **common,
         "data": {"use": "npz", "path": str(chest), "size": 64, "validation": 0.3},
-        "fit": {**fit, "batch": 64},
+        "training": {**training, "batch": 64},
     }
     covid = {
         **common,
         "data": {**slices, "manifest": str(manifest), "block": 8},
-        "fit": {**fit, "batch": 32, "epochs": 3},
+        "training": {**training, "batch": 32, "epochs": 3},
     }
     others = {"path": str(manifest.parent), "manifest": str(out / "private.csv")}
     tuned = {**covid, "data": {**slices, **others}}
@@ -163,7 +163,7 @@ def measure_side(
 
 def format_settings(settings: Settings) -> str:
     """Return the values that were tuned."""
-    values = settings["fit"] | settings.get("privacy", {})
+    values = settings["training"] | settings.get("privacy", {})
     tuned = ("lr", "batch", "epochs", "clip")
     return ", ".join(f"{key} {values[key]:g}" for key in tuned if key in values)
 

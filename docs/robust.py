@@ -27,8 +27,8 @@ BASE: dict[str, Any] = {  # what every run of every study changes in its scenari
     "checkpoint": {"seconds": None},
     "models": "none",
     "save_predictions": False,
-    "control": False,
-    "screen": False,  # the rules alone; docs/suspicion.py measures the screen
+    "local_baseline": False,
+    "update_filter": False,  # the rules alone; docs/suspicion.py measures the screen
 }
 SEEDS = (1, 2, 3, 4, 5)
 MEAN = "weighted_mean"
@@ -36,7 +36,7 @@ RULES = (
     MEAN, "median", "trimmed_mean", "krum", "multi_krum", "geometric_median", "centred_clipping",
     "cs_plus", "nna",
 )  # fmt: skip
-LIARS = ("ct-01", "ct-02", "ct-03")
+ATTACKERS = ("ct-01", "ct-02", "ct-03")
 ATTACKS: dict[str, dict[str, Any] | None] = {
     "no attack": None,
     "sign flip": {"use": "sign_flip"},
@@ -58,14 +58,15 @@ class Study:
     Attributes:
         folder: where the runs are kept
         scenario: name of the file in scenarios/
-        liars: twins that make the attack; they count in no run, so that the same twins are compared
-        tolerated: setting `liars` of the rules
+        attackers: twins that make the attack; they count in no run, so that the same twins are
+            compared
+        tolerated: setting `attackers` of the rules
         settings: further changes of the scenario
     """
 
     folder: Path
     scenario: str
-    liars: Sequence[str]
+    attackers: Sequence[str]
     tolerated: int
     settings: Mapping[str, Any]
 
@@ -76,12 +77,12 @@ class Study:
         settings = {
             **BASE,
             **self.settings,
-            "aggregator": {"use": rule} | ({} if rule == MEAN else {"liars": self.tolerated}),
-            "attacks": [{**attack, "twins": self.liars}] if attack else [],
+            "aggregator": {"use": rule} | ({} if rule == MEAN else {"attackers": self.tolerated}),
+            "attacks": [{**attack, "twins": self.attackers}] if attack else [],
         }
         runs = [self._run(settings | {"seed": seed})["twins"] for seed in SEEDS]
         return [
-            [100 * twin["test"][metric] for name, twin in run.items() if name not in self.liars]
+            [100 * twin["test"][metric] for name, twin in run.items() if name not in self.attackers]
             for run in runs
         ]
 
@@ -126,16 +127,16 @@ def print_matrix(study: Study, rules: Sequence[str], attacks: Sequence[str]) -> 
 
 
 def print_attacks(folder: Path) -> None:
-    print_matrix(Study(folder, "attack.yaml", LIARS, 2, {}), RULES, list(ATTACKS))
+    print_matrix(Study(folder, "attack.yaml", ATTACKERS, 2, {}), RULES, list(ATTACKS))
 
 
 def print_silence(folder: Path) -> None:
     pace = {"pace": {"use": "synchronous", "deadline": 60}}  # the twins stay in step
-    print_matrix(Study(folder, "attack.yaml", LIARS, 2, pace), (MEAN, "nna"), ["silence"])
+    print_matrix(Study(folder, "attack.yaml", ATTACKERS, 2, pace), (MEAN, "nna"), ["silence"])
 
 
 def print_backdoor(folder: Path) -> None:
-    study = Study(folder, "attack.yaml", LIARS[:1], 1, {"topology": {"twins": 8}})
+    study = Study(folder, "attack.yaml", ATTACKERS[:1], 1, {"topology": {"twins": 8}})
     attack, harmless = {"use": "backdoor"}, {"use": "backdoor", "share": 0}
     reference, rows = study.measure(MEAN, harmless), []
     for rule in RULES:
@@ -152,7 +153,9 @@ def print_backdoor(folder: Path) -> None:
 
 
 def print_quickstart(folder: Path) -> None:
-    study = Study(folder, "quickstart.yaml", (), 1, {"fit.optimizer": "sgd", "fit.lr": 0.1})
+    study = Study(
+        folder, "quickstart.yaml", (), 1, {"training.optimizer": "sgd", "training.lr": 0.1}
+    )
     reference, rows = study.measure(MEAN), []
     for rule in (MEAN, "cs_plus"):
         scores = study.measure(rule)

@@ -1,4 +1,4 @@
-"""Print the tables of docs/trust.md: what the default does to honest twins, and to liars.
+"""Print the tables of docs/trust.md: what the default does to honest twins, and to attackers.
 
 python docs/suspicion.py [honest] [attacks] [one]
 """
@@ -27,7 +27,7 @@ SEEDS = range(1, 6)
 BASE = {
     "attacks": [],
     "aggregator": "weighted_mean",
-    "screen": True,
+    "update_filter": True,
     "evaluate": {"every": 1000},
     "models": "none",
 }
@@ -37,7 +37,7 @@ SPLITS: dict[str, dict[str, Any]] = {
     "one twin alone has a class": {"data": {"split": "RareClass"}},
     "sizes 1 to 81": {
         "data": {"split": {"use": "quantity", "skew": 2}},
-        "fit": {"steps": None, "epochs": 1},
+        "training": {"steps": None, "epochs": 1},
     },
 }
 EXCHANGES: dict[str, dict[str, Any]] = {
@@ -49,7 +49,7 @@ NETWORKS: dict[str, dict[str, Any]] = {
     "perceptron": {},
     "head from 0": {"model": {"use": "build_head", "mean": [0.45], "std": [0.15]}},
 }
-LIARS = ["ct-01", "ct-02", "ct-03"]
+ATTACKERS = ["ct-01", "ct-02", "ct-03"]
 ATTACKS: dict[str, dict[str, Any]] = {
     "sign flip": {"use": "sign_flip", "scale": 2},
     "noise": {"use": "noise"},
@@ -59,7 +59,7 @@ ATTACKS: dict[str, dict[str, Any]] = {
     "silence": {"use": "silence"},
     "another's identity": {"use": "impersonation", "victim": "ct-09"},
 }
-ROBUST = {"use": "nna", "liars": 1}
+ROBUST = {"use": "nna", "attackers": 1}
 CLOUD = {"every": 1, "wait": 30}
 DEFENCES: dict[str, dict[str, Any]] = {
     "default": {},
@@ -111,7 +111,7 @@ def format_points(values: list[float], sign: str = "") -> str:
 
 
 def print_honest_table() -> None:
-    """Print refusals and suspicions in runs without a liar, and what the screen costs there."""
+    """Print refusals and suspicions in runs without an attacker, and the cost of the filter."""
     print("| network | data | exchange | refused | suspected | change of accuracy |")
     print("|---|---|---|---|---|---|")
     for network, split, exchange in itertools.product(NETWORKS, SPLITS, EXCHANGES):
@@ -121,10 +121,10 @@ def print_honest_table() -> None:
         for seed in SEEDS:
             summary = run_once(seed, settings)
             refusals = summary["refusals"]
-            refused += sum(entry["frames"] for entry in refusals)
+            refused += sum(entry["messages"] for entry in refusals)
             suspected += len({entry["sender"] for entry in refusals if entry["suspected"]})
             twins += len(summary["twins"])
-            plain = run_once(seed, settings | {"screen": False}) if refusals else summary
+            plain = run_once(seed, settings | {"update_filter": False}) if refusals else summary
             changes.append(summary["mean"]["accuracy"] - plain["mean"]["accuracy"])
         cells = (network, split, exchange, refused, f"{suspected} of {twins}")
         change = format_points(changes, "+") if refused else "none"
@@ -133,25 +133,25 @@ def print_honest_table() -> None:
 
 def print_attack_table() -> None:
     """Print the accuracy of the honest twins under each attack, and how the runs end."""
-    print("| attack | without the screen | default | liars named | honest named | degraded |")
+    print("| attack | without the screen | default | attackers named | honest named | degraded |")
     print("|---|---|---|---|---|---|")
     for name, attack in {"none": None, **ATTACKS}.items():
-        settings = {"attacks": [{**attack, "twins": LIARS}] if attack else []}
-        plain = [run_once(seed, settings | {"screen": False}) for seed in SEEDS]
+        settings = {"attacks": [{**attack, "twins": ATTACKERS}] if attack else []}
+        plain = [run_once(seed, settings | {"update_filter": False}) for seed in SEEDS]
         runs = [run_once(seed, settings) for seed in SEEDS]
         suspects = [{e["sender"] for e in run["refusals"] if e["suspected"]} for run in runs]
-        liars = set(LIARS if attack else ())
+        attackers = set(ATTACKERS if attack else ())
         cells = (
             name,
             *(format_points([run["mean"]["accuracy"] for run in part]) for part in (plain, runs)),
-            f"{sum(len(names & liars) for names in suspects)} of {len(liars) * len(runs)}",
-            sum(len(names - liars) for names in suspects),
+            f"{sum(len(names & attackers) for names in suspects)} of {len(attackers) * len(runs)}",
+            sum(len(names - attackers) for names in suspects),
             f"{sum(run['status'] == 'degraded' for run in runs)} of {len(runs)}",
         )
         print("|", " | ".join(map(str, cells)), "|", flush=True)
 
 
-def print_one_liar_table() -> None:
+def print_one_attacker_table() -> None:
     """Print the accuracy of the honest twins if one twin lies, with and without a robust rule."""
     print("| attack |", " | ".join(DEFENCES), "|")
     print("|---" * (1 + len(DEFENCES)) + "|")
@@ -162,7 +162,7 @@ def print_one_liar_table() -> None:
         "a false round": {"use": "false_round"},
     }
     for name, attack in attacks.items():
-        script = {"attacks": [{**attack, "twins": LIARS[:1]}] if attack else []}
+        script = {"attacks": [{**attack, "twins": ATTACKERS[:1]}] if attack else []}
         cells = (
             format_points([run_once(seed, script | defence)["mean"]["accuracy"] for seed in SEEDS])
             for defence in DEFENCES.values()
@@ -174,7 +174,7 @@ if __name__ == "__main__":
     tables = {
         "honest": print_honest_table,
         "attacks": print_attack_table,
-        "one": print_one_liar_table,
+        "one": print_one_attacker_table,
     }
     for table in sys.argv[1:] or tables:
         tables[table]()

@@ -25,7 +25,7 @@ from scipy import stats
 
 from p2pftl.data.emphysema import EMPHYSEMA_HU, compute_emphysema_index, segment_lungs
 from p2pftl.report.html import make_label, make_path, make_svg, make_tag
-from p2pftl.report.pages.recovery_section import draw_trust_axes
+from p2pftl.report.pages.recovery_section import draw_recovery_axes
 from p2pftl.results import record
 from p2pftl.results.history import build_history
 from p2pftl.results.recovery import DAYS_BEFORE, DayCurve, Recovery, list_recoveries
@@ -132,7 +132,7 @@ def draw_errors(
     """Draw the error of every arm: its mean bold, its seeds thin; the days for the own curve."""
     limit, top = study["base"][0].limit, 8.0
     frame = [(-DAYS_BEFORE, 0.0), (DAYS_SHOWN, top)]
-    x, y, parts = draw_trust_axes(frame, limit, title, width, HEIGHT)
+    x, y, parts = draw_recovery_axes(frame, limit, title, width, HEIGHT)
     for row, (variant, (name, colour)) in enumerate(ARMS.items()):
         curves = [get_curve(run) for run in study[variant]]
         for curve in (*curves, average_curves(curves)):

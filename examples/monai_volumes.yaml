@@ -3,7 +3,7 @@ name: monai-volumes
 seed: 1
 rounds: 6
 topology: {use: ring, twins: 2}
-data: {use: phantom_volumes, patients: 10, slices: 16, size: 48, contoured: 1}
+data: {use: synthetic_volumes, patients: 10, slices: 16, size: 48, contoured: 1}
 task: {use: segmentation, dimensions: 3, patch: [16, 32, 32]}
 model: {use: "monai.networks.nets:UNet", spatial_dims: 3, in_channels: 1, channels: [8, 16, 32], strides: [2, 2]}
-fit: {optimizer: adam, lr: 0.01, batch: 2, epochs: 6, augment: "monai_volumes:augment"}
+training: {optimizer: adam, lr: 0.01, batch: 2, epochs: 6, augment: "monai_volumes:augment"}

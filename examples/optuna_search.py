@@ -8,9 +8,11 @@ import p2pftl
 
 
 def objective(trial):
-    fit = {"lr": trial.suggest_float("lr", 1e-3, 0.3, log=True)}
-    fit["momentum"] = trial.suggest_float("momentum", 0.0, 0.95)
-    run = p2pftl.run(sys.argv[1], fit=fit, seed=1, out=f"runs/search/{trial.number}", quiet=True)
+    training = {"lr": trial.suggest_float("lr", 1e-3, 0.3, log=True)}
+    training["momentum"] = trial.suggest_float("momentum", 0.0, 0.95)
+    run = p2pftl.run(
+        sys.argv[1], training=training, seed=1, out=f"runs/search/{trial.number}", quiet=True
+    )
     scores = run.curves.query("split == 'validation' and metric == 'balanced_accuracy'")
     return scores.groupby("twin").value.last().mean()  # never test scores: they judge the winner
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from p2pftl.attacks.interfaces import Attack, LiarView
+from p2pftl.attacks.interfaces import Attack, AttackerView
 
 
 @dataclass(frozen=True)
@@ -11,5 +11,5 @@ class Scale(Attack):
 
     factor: float = 10.0
 
-    def forge_model(self, view: LiarView):
+    def forge_model(self, view: AttackerView):
         return view.keep_statistics(self.factor * view.own)

@@ -15,7 +15,7 @@ class InTurn:
 
     k: Annotated[int, Ge(1)] = 1
 
-    # a chosen edge carries frames both ways, so that the mixing stays symmetric
+    # a chosen edge carries messages both ways, so that the mixing stays symmetric
     directed: ClassVar[bool] = False
 
     def choose(

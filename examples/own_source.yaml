@@ -4,4 +4,4 @@ seed: 1
 rounds: 6
 topology: {use: ring, twins: 4}
 data: {use: "own_source:Stripes", images: 120, split: {use: dirichlet, alpha: 1.0}}
-fit: {lr: 0.1, epochs: 3}
+training: {lr: 0.1, epochs: 3}

@@ -3,7 +3,7 @@ name: own-task
 rounds: 6
 seed: 7
 topology: {use: ring, twins: 4}
-data: {use: phantom, patients: 40, slices: 2}
+data: {use: synthetic_ct, patients: 40, slices: 2}
 task: {use: "own_task:TissueShare", width: 8}
-fit: {optimizer: adam, lr: 0.001, batch: 8, epochs: 25}
-control: true
+training: {optimizer: adam, lr: 0.001, batch: 8, epochs: 25}
+local_baseline: true

@@ -4,4 +4,4 @@ seed: 1
 rounds: 3
 topology: {use: "own_topology:Wheel", twins: 6}
 data: {use: "own_source:Stripes", images: 150}
-fit: {epochs: 3}
+training: {epochs: 3}

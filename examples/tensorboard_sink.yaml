@@ -4,5 +4,5 @@ seed: 1
 rounds: 6
 topology: {use: ring, twins: 4}
 data: {use: "own_source:Stripes", images: 120}
-fit: {lr: 0.1, epochs: 3}
+training: {lr: 0.1, epochs: 3}
 sinks: [tensorboard, "tensorboard_sink:MergeWeights"]

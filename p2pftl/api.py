@@ -61,7 +61,7 @@ def run(
         address: address of a Ray cluster, None to start one on this machine
         quiet: print only the result
         force: replace an earlier run in `out`
-        settings: keys of the scenario to change, such as `rounds=5` or `fit={"lr": 0.01}`; a
+        settings: keys of the scenario to change, such as `rounds=5` or `training={"lr": 0.01}`; a
             mapping changes only the keys that it has, unless it is empty or has `use`
 
     Raises:
@@ -167,7 +167,7 @@ class Run:
         """
         rows = []
         for _, event in record.read_events(self.path / record.EVENTS_FILE):
-            if isinstance(event, events.Fitted):
+            if isinstance(event, events.TrainingFinished):
                 rows.append((event.round + 1, event.t, event.twin, "train", "loss", event.loss))
             elif isinstance(event, events.Scored):
                 rows += [

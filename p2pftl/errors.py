@@ -51,8 +51,8 @@ class DataError(P2pftlError):
     """A study, image or manifest cannot be used (E3xx)."""
 
 
-class FrameError(P2pftlError):
-    """A frame is refused (E4xx); counted per sender, never fatal."""
+class MessageError(P2pftlError):
+    """A message is refused (E4xx); counted per sender, never fatal."""
 
 
 class CheckpointError(P2pftlError):

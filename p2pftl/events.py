@@ -98,7 +98,7 @@ class TwinReady(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FitStarted(Event):
+class TrainingStarted(Event):
     """A local fit started; it ends at virtual time `until`."""
 
     round: int
@@ -106,7 +106,7 @@ class FitStarted(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fitted(Event):
+class TrainingFinished(Event):
     """A local fit ended.
 
     Attributes:
@@ -125,7 +125,7 @@ class Fitted(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FitRejected(Event):
+class TrainingRejected(Event):
     """A fit gave parameters that are not finite; the twin keeps those from before it."""
 
     round: int
@@ -150,14 +150,14 @@ class PrivacySpent(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FrameSent(Event):
-    """A frame was sent.
+class MessageSent(Event):
+    """A message was sent.
 
     Attributes:
         to: name of the receiver
         round: round of the sender
-        bytes: size with header, counted once at the sender even if the frame is lost
-        arrives: virtual time of arrival; None if the frame is lost
+        bytes: size with header, counted once at the sender even if the message is lost
+        arrives: virtual time of arrival; None if the message is lost
         lost: why it is lost, or ""
         copies: how many copies arrive
     """
@@ -171,13 +171,13 @@ class FrameSent(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FrameHeard(Event):
-    """A frame was accepted and waits to be merged.
+class MessageReceived(Event):
+    """A message was accepted and waits to be merged.
 
     Attributes:
         sender: name of the sender
         round: round of the sender
-        bytes: size of the frame
+        bytes: size of the message
         staleness: its age on arrival, virtual seconds
     """
 
@@ -188,8 +188,8 @@ class FrameHeard(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FrameRefused(Event):
-    """A frame was refused.
+class MessageRefused(Event):
+    """A message was refused.
 
     Attributes:
         sender: who really sent it over the link, whatever its header says
@@ -206,7 +206,7 @@ class FrameRefused(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class UpdateRefused(Event):
-    """The screen kept a model that arrived in a valid frame out of a merge.
+    """The screen kept a model that arrived in a valid message out of a merge.
 
     Attributes:
         sender: name of the sender
@@ -237,7 +237,7 @@ class Merged(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SumUnmasked(Event):
+class SecureSumCompleted(Event):
     """A twin got the weighted sum of the models of `members` neighbours; only with masks."""
 
     round: int
@@ -245,7 +245,7 @@ class SumUnmasked(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SumGivenUp(Event):
+class SecureSumAborted(Event):
     """A twin got no sum and keeps its own model; only with masks.
 
     Attributes:
@@ -275,7 +275,7 @@ class ExchangeMeasured(Event):
     Attributes:
         round: round of the twin
         metric: name of the metric on the twin's own validation data
-        ledger: one entry per sender (a twin or the cloud): `sender`, `round` of its update,
+        decisions: one entry per sender (a twin or the cloud): `sender`, `round` of its update,
             `weight` in the merge, `accepted`, `reason` if it was rejected, and `gain`: how much
             better the own model would be with this update alone, None if unknown
         before: metric before the merge, None if it cannot be measured
@@ -284,7 +284,7 @@ class ExchangeMeasured(Event):
 
     round: int
     metric: str
-    ledger: tuple[Mapping[str, Any], ...]
+    decisions: tuple[Mapping[str, Any], ...]
     before: float | None
     after: float | None
 
@@ -327,7 +327,7 @@ class PredictionsRecorded(Event):
 class OwnPredictionsRecorded(Event):
     """Predictions of a twin's final model for the test images of its own site, in order.
 
-    Only where they can differ from those in `PredictionsRecorded`: with `fit.own_prior`.
+    Only where they can differ from those in `PredictionsRecorded`: with `training.own_prior`.
 
     Attributes:
         round: round of the twin
@@ -345,7 +345,7 @@ def fits_prediction_limit(predictions: Mapping[str, bytes], twins: int) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class RoundDone(Event):
-    """A twin finished a round, in which it sent `bytes_sent` bytes and accepted `heard` frames."""
+    """A twin finished a round, having sent `bytes_sent` bytes and accepted `heard` messages."""
 
     round: int
     bytes_sent: int
@@ -548,18 +548,18 @@ EVENT_TYPES: dict[str, type[Event]] = {
     for kind in (
         RunPlanned,
         TwinReady,
-        FitStarted,
-        Fitted,
-        FitRejected,
+        TrainingStarted,
+        TrainingFinished,
+        TrainingRejected,
         PrivacySpent,
-        FrameSent,
-        FrameHeard,
-        FrameRefused,
+        MessageSent,
+        MessageReceived,
+        MessageRefused,
         UpdateRefused,
         ExchangeMeasured,
         Merged,
-        SumUnmasked,
-        SumGivenUp,
+        SecureSumCompleted,
+        SecureSumAborted,
         OfferWithheld,
         Scored,
         PredictionsRecorded,

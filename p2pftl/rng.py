@@ -1,6 +1,6 @@
 """Random numbers, keyed by names.
 
-Each draw has a key of its own, so a new twin or frame never changes the draws of others.
+Each draw has a key of its own, so a new twin or message never changes the draws of others.
 """
 
 from __future__ import annotations

@@ -27,5 +27,5 @@ def print_text(text: str, file: TextIO | None = None) -> None:
 
 
 def format_count(count: int, singular: str) -> str:
-    """Format a number of things: "1 twin", "8 twins", "1,024 frames"."""
+    """Format a number of things: "1 twin", "8 twins", "1,024 messages"."""
     return f"{count:,} {singular}{'' if count == 1 else 's'}"

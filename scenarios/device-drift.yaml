@@ -6,9 +6,9 @@ seed: 1
 rounds: 40
 
 topology: {use: ring, twins: 8}
-data: {use: phantom, task: ggo, patients: 160, slices: 2, size: 128, test: 0.4}
+data: {use: synthetic_ct, task: ggo, patients: 160, slices: 2, size: 128, test: 0.4}
 model: {backbone: compact}
-fit: {lr: 0.1, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.05}     # a round takes 4.8 virtual seconds
+training: {lr: 0.1, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.05}     # a round takes 4.8 virtual seconds
 pace: {use: synchronous, deadline: 2}
 evaluate: {every: 10}
 

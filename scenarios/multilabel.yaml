@@ -5,8 +5,8 @@ seed: 7
 rounds: 6
 
 topology: {use: ring, twins: 4}
-data: {use: phantom_slices, patients: 24, slices: 12, contoured: 0.5}
+data: {use: synthetic_slices, patients: 24, slices: 12, contoured: 0.5}
 task: multilabel
-fit: {optimizer: adam, lr: 0.003, batch: 16, epochs: 2, shift: 4, flip: true}
+training: {optimizer: adam, lr: 0.003, batch: 16, epochs: 2, shift: 4, flip: true}
 
-control: true                # also run the same twins without any exchange, and report the margin
+local_baseline: true                # also run the same twins without any exchange, and report the margin

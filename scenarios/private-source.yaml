@@ -2,6 +2,6 @@
 name: private-source
 rounds: 2
 topology: {use: ring, twins: 1}
-data: {use: phantom_slices, targets: [heart, liver, spleen], patients: 20, slices: 8, size: 32}
+data: {use: synthetic_slices, targets: [heart, liver, spleen], patients: 20, slices: 8, size: 32}
 task: multilabel
-fit: {optimizer: adam, lr: 0.003, batch: 16, epochs: 6, shift: 2}
+training: {optimizer: adam, lr: 0.003, batch: 16, epochs: 6, shift: 2}

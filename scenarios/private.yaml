@@ -5,11 +5,11 @@ seed: 7
 rounds: 6
 
 topology: {use: complete, twins: 3}
-data: {use: phantom_slices, targets: [heart, liver], patients: 120, slices: 8, size: 32, test: 0.1, validation: 0.25}
+data: {use: synthetic_slices, targets: [heart, liver], patients: 120, slices: 8, size: 32, test: 0.1, validation: 0.25}
 task: multilabel
 source: {scenario: private-source.yaml}
 transfer: head               # the fewer numbers are trained, the less noise they get
-fit: {optimizer: adam, lr: 0.05, decay: 0.9, batch: 96, epochs: 2, reset_optimizer: false}
+training: {optimizer: adam, lr: 0.05, decay: 0.9, batch: 96, epochs: 2, reset_optimizer: false}
 
 privacy:
   epsilon: 8                 # for the whole run; the noise of each twin is found from it

@@ -7,9 +7,9 @@ rounds: 16
 topology: {use: one_peer_exponential, twins: 16}
 links: {latency: 0.1, bandwidth: 1.0e7, loss: 0.02}
 
-data: {use: phantom, task: consolidation, patients: 240, slices: 3, split: {use: quantity, skew: 0.5}}
+data: {use: synthetic_ct, task: consolidation, patients: 240, slices: 3, split: {use: quantity, skew: 0.5}}
 # Adam: with SGD (lr 0.1) a quarter of the twins still guess at the end
-fit: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 8, shift: 8, flip: true, seconds_per_sample: 0.02}
+training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 8, shift: 8, flip: true, seconds_per_sample: 0.02}
 
 aggregator: push_sum
 codec: dense
@@ -21,4 +21,4 @@ incidents:
   - {kind: partition, groups: [[ct-01, ct-02, ct-03, ct-04, ct-05, ct-06, ct-07, ct-08]], at: 8, until: 16}
   - {kind: leave, twin: ct-02, at: 30}
 
-control: true
+local_baseline: true

@@ -7,10 +7,10 @@ rounds: 12
 topology: {use: exponential, twins: 8}
 links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}
 
-data: {use: phantom, task: ggo, patients: 96, slices: 3, size: 128, split: {use: dirichlet, alpha: 2.0}, test: 0.2}
+data: {use: synthetic_ct, task: ggo, patients: 96, slices: 3, size: 128, split: {use: dirichlet, alpha: 2.0}, test: 0.2}
 model: {backbone: compact}
 # Adam: with SGD (lr 0.1 or 0.03) the twins stay near guessing for many rounds with some seeds
-fit: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
+training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 
 transfer: full
 aggregator: weighted_mean
@@ -35,4 +35,4 @@ incidents:
   - {kind: outage, twin: ct-05, at: 5, until: 9}
   - {kind: slow_link, link: [ct-01, ct-02], at: 3, until: 15, factor: 10}
 
-control: true                # also run the same twins without any exchange, and report the margin
+local_baseline: true                # also run the same twins without any exchange, and report the margin

@@ -17,7 +17,7 @@ data:
   test: 0.25
 
 model: {backbone: squeezenet1_1_linear, weights: ../../shared/data/weights/squeezenet1_1-imagenet1k.safetensors}
-fit: {optimizer: adam, lr: 1.0e-4, batch: 16, epochs: 1}
+training: {optimizer: adam, lr: 1.0e-4, batch: 16, epochs: 1}
 transfer: full
 evaluate: {every: 2}
-control: true
+local_baseline: true

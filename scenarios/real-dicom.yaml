@@ -19,5 +19,5 @@ data:
   test: 0.25
 
 model: {backbone: squeezenet1_1_linear, weights: ../../shared/data/weights/squeezenet1_1-imagenet1k.safetensors}
-fit: {optimizer: adam, lr: 3.0e-4, batch: 8, epochs: 4}
-control: true
+training: {optimizer: adam, lr: 3.0e-4, batch: 8, epochs: 4}
+local_baseline: true

@@ -18,7 +18,7 @@ data:
   left_out_sites: [site-6]         # without it every organ is still contoured at two sites or more
 
 task: {use: segmentation, dimensions: 3, balance: 0.5}
-fit: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 5, reset_optimizer: false}
+training: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 5, reset_optimizer: false}
 evaluate: {every: 30}
 
 variants:                          # base is gossip on the ring
@@ -28,4 +28,4 @@ variants:                          # base is gossip on the ring
 
 tune:
   trials: 3
-  values: {fit.lr: [0.003, 0.01, 0.03]}
+  values: {training.lr: [0.003, 0.01, 0.03]}

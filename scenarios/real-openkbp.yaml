@@ -18,7 +18,7 @@ data:
 
 task: {use: segmentation, dimensions: 3, balance: 0.5}
 # Few steps a round: a twin soon forgets the organs that its own site has not contoured.
-fit: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 5, reset_optimizer: false}
+training: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 5, reset_optimizer: false}
 evaluate: {every: 30}
 
 variants:

@@ -4,8 +4,8 @@ seed: 7
 rounds: 10
 
 topology: {use: ring, twins: 4}
-data: {use: phantom_slices, patients: 32, slices: 12, targets: [affected_lung]}
+data: {use: synthetic_slices, patients: 32, slices: 12, targets: [affected_lung]}
 task: regression
-fit: {optimizer: adam, lr: 0.003, batch: 16, epochs: 3, shift: 4, flip: true}
+training: {optimizer: adam, lr: 0.003, batch: 16, epochs: 3, shift: 4, flip: true}
 
-control: true                # also run the same twins without any exchange, and report the margin
+local_baseline: true                # also run the same twins without any exchange, and report the margin

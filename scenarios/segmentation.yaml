@@ -6,7 +6,7 @@ rounds: 12
 
 topology: {use: ring, twins: 4}
 data:
-  use: phantom_volumes
+  use: synthetic_volumes
   patients: 24
   contours:                  # what a site did not contour is unknown there, not background
     ct-01: [lungs, lesions, heart]
@@ -15,7 +15,7 @@ data:
     ct-04: [lungs, heart, liver]
 
 task: {use: segmentation, patch: [64, 64]}
-fit: {optimizer: adam, lr: 0.015, batch: 4, steps: 25, reset_optimizer: false}
+training: {optimizer: adam, lr: 0.015, batch: 4, steps: 25, reset_optimizer: false}
 evaluate: {every: 3}
 
 twins:                       # scanners differ: vendor, reconstruction kernel, dose, slice, calibration
@@ -24,4 +24,4 @@ twins:                       # scanners differ: vendor, reconstruction kernel, d
   ct-03: {vendor: PHILIPS, kernel: bone, slice_mm: 3}
   ct-04: {vendor: TOSHIBA, kernel: standard, hu_offset: 8}
 
-control: true                # also run the same twins without any exchange, and report the margin
+local_baseline: true                # also run the same twins without any exchange, and report the margin

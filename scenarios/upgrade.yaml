@@ -11,10 +11,10 @@ twins:
   ct-02: *screening
   ct-03: *screening
   ct-04: *screening
-data: {use: phantom_emphysema, patients: 200, slices: 2, test: 0.16, split: iid}
+data: {use: synthetic_emphysema, patients: 200, slices: 2, test: 0.16, split: iid}
 task: regression
 model: {use: "upgrade_network:LungHistogram"}
-fit: {optimizer: adam, lr: 0.01, reset_optimizer: false, batch: 8, steps: 10, seconds_per_sample: 0.013}     # about one round a day
+training: {optimizer: adam, lr: 0.01, reset_optimizer: false, batch: 8, steps: 10, seconds_per_sample: 0.013}     # about one round a day
 pace: {use: synchronous, deadline: 1}
 
 # One virtual second is one day. The tolerance and the alarm are in points of the index.
@@ -22,7 +22,7 @@ device: {day_s: 1, relearn: true, adapt: 7, recovery_tolerance: 1, alarm_drop: 1
 mixing: {use: similarity, tau: 0.4, floor: 0.05}
 # Two patients a day come back to each scanner. Their label is the index of their first study.
 arrivals: {rate: 7200, start: 1.0, rescan_test: true}
-evaluate: {trust: 2}         # trustworthy: a mean absolute error of at most 2 points, for five days on end
+evaluate: {recovery_threshold: 2}         # trustworthy: a mean absolute error of at most 2 points, for five days on end
 
 incidents:
   - {kind: software_upgrade, twin: ct-02, day: 15, software: "2", kernel: lung}

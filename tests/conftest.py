@@ -47,7 +47,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session")
-def phantoms(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def synthetic_cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Cache of the phantoms that this session draws, in one process or several.
 
     What is in it costs nothing to use again.

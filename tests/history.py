@@ -18,7 +18,7 @@ def check_history(outcome: Outcome, run: Toy, *, saved_every: int = 1) -> None:
     times = [event.t for event in outcome.events]
     assert times == sorted(times), "events leave in order"
     _check_rounds(outcome, saved_every)
-    _check_frames(outcome, run)
+    _check_messages(outcome, run)
     _check_merges(outcome, run)
     _check_devices(outcome)
 
@@ -36,7 +36,10 @@ def _check_rounds(outcome: Outcome, saved_every: int) -> None:
             exact = lost == 0 or (lost > 0 and saved_every > 1)
             assert exact or event.twin == CLOUD, "begins after its saved state"
             done[event.twin] = event.round - 1
-        if isinstance(event, events.FitStarted | events.Fitted | events.RoundDone | events.Merged):
+        if isinstance(
+            event,
+            events.TrainingStarted | events.TrainingFinished | events.RoundDone | events.Merged,
+        ):
             assert event.round > done.get(event.twin, -1)
             assert event.twin not in ended
         if isinstance(event, events.RoundDone):
@@ -46,29 +49,29 @@ def _check_rounds(outcome: Outcome, saved_every: int) -> None:
             ended.add(event.twin)
 
 
-def _check_frames(outcome: Outcome, run: Toy) -> None:
+def _check_messages(outcome: Outcome, run: Toy) -> None:
     """What was heard was sent, at most once, along an edge, across no cut, by somebody who was up
     to somebody who was up.
     """
     world, sent = run.world, Counter[tuple[str, str, int]]()
     union = world.topology.union_graph()
-    for event in outcome.of(events.FrameSent):
+    for event in outcome.of(events.MessageSent):
         assert CLOUD in (event.twin, event.to) or union.has_edge(event.twin, event.to)
         assert (event.arrives is None) == bool(event.lost)
         assert event.arrives is None or event.arrives >= event.t + world.min_latency(
             event.twin, event.to
         )
         sent[event.twin, event.to, event.round] += event.arrives is not None
-    for event in outcome.of(events.FrameHeard):
+    for event in outcome.of(events.MessageReceived):
         left = event.t - world.min_latency(event.sender, event.twin)  # it may have been sent again
         assert not world._find_link_failure(event.sender, event.twin, left, event.t), (
             "nothing crosses a cut"
         )
         assert world.next_up_time(event.twin, event.t) is None, "who is away hears nothing"
         sent[event.sender, event.twin, event.round] -= 1
-    assert min(sent.values(), default=0) >= 0, "a frame is heard once"
+    assert min(sent.values(), default=0) >= 0, "a message is heard once"
     for event in outcome.events:
-        if isinstance(event, events.FitStarted | events.FrameSent | events.Merged):
+        if isinstance(event, events.TrainingStarted | events.MessageSent | events.Merged):
             assert world.next_up_time(event.twin, event.t) is None, "who is away does nothing"
 
 
@@ -80,7 +83,7 @@ def _check_merges(outcome: Outcome, run: Toy) -> None:
     heard: dict[str, set[str]] = defaultdict(set)
     edges: dict[tuple[str, str, int], float] = {}
     for event in outcome.events:
-        if isinstance(event, events.FrameHeard):
+        if isinstance(event, events.MessageReceived):
             heard[event.twin].add(event.sender)
         if isinstance(event, events.Merged):
             assert event.weights.keys() <= heard[event.twin]

@@ -42,7 +42,7 @@ BY_HEART: dict[str, Any] = {
     "topology": {"use": "complete", "twins": 2},
     "data": {"use": "by_heart:Noise", "test": 0.1, "validation": 0.4},
     "model": "by_heart:Linear",
-    "fit": {"lr": 0.05, "batch": 8, "steps": 2},
+    "training": {"lr": 0.05, "batch": 8, "steps": 2},
     "privacy": {"epsilon": 8},
     "checkpoint": {"seconds": 0},
 }

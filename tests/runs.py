@@ -37,8 +37,8 @@ STORM: dict[str, Any] = {
     "rounds": 3,
     "topology": {"use": "complete", "twins": 3},
     "links": {"latency": 0.1, "bandwidth": 2e6, "jitter": 0.02, "loss": 0.02},
-    "data": {"use": "phantom", "patients": 24, "slices": 1, "size": 128},
-    "fit": {"lr": 0.05, "batch": 8, "steps": 2, "seconds_per_sample": 0.02},
+    "data": {"use": "synthetic_ct", "patients": 24, "slices": 1, "size": 128},
+    "training": {"lr": 0.05, "batch": 8, "steps": 2, "seconds_per_sample": 0.02},
     "pace": {"use": "synchronous", "deadline": 3},
     "cloud": {"use": "fedavg", "every": 2, "wait": 1, "deadline": 0.5},
     "incidents": [
@@ -46,7 +46,7 @@ STORM: dict[str, Any] = {
         {"kind": "crash", "twin": "ct-02", "at": 0.5, "revive_after": 0.3},
         {"kind": "join", "twin": "ct-03", "at": 0.4},
     ],
-    "control": True,
+    "local_baseline": True,
 }
 
 

@@ -68,14 +68,16 @@ def test_a_declaration_survives_being_written_down() -> None:
 
 
 def test_an_unknown_task_is_summarized_and_reported_by_its_own_metrics(tmp_path: Path) -> None:
-    main, control = fold(segmented()), fold(segmented(exchange=False))
-    document = main.to_dict(digest="", executor="local", wall_seconds=1.0, control=control)
+    main, local_baseline = fold(segmented()), fold(segmented(exchange=False))
+    document = main.to_dict(
+        digest="", executor="local", wall_seconds=1.0, local_baseline=local_baseline
+    )
     distances = {name: twin["test"]["hd95"] for name, twin in document["twins"].items()}
     assert document["metric"] == "hd95"
     assert distances[document["worst"]] == max(distances.values())
     assert document["mean"].keys() == {"hd95", "dice", "volume_error", "kappa"}
-    assert document["control"]["margin"]["hd95"] < 0
-    for folder, exchange in ((tmp_path, True), (tmp_path / "control", False)):
+    assert document["local_baseline"]["margin"]["hd95"] < 0
+    for folder, exchange in ((tmp_path, True), (tmp_path / "local_baseline", False)):
         with EventRecorder(folder / "events.msgpack") as sink:
             for event in segmented(exchange=exchange):
                 sink(event)
@@ -102,7 +104,7 @@ def test_the_live_view_shows_a_leading_metric_of_several_words() -> None:
 
 def test_an_unknown_task_is_compared_by_its_own_metrics(tmp_path: Path) -> None:
     file = tmp_path / "x.yaml"
-    file.write_text("rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: phantom\n")
+    file.write_text("rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n")
     scenario, runs = load_scenario(file), []
     for name, exchange in (("base", True), ("alone", False)):
         stream = segmented(exchange=exchange)
@@ -167,7 +169,7 @@ def test_an_undefined_metric_is_none_whatever_a_policy_returns() -> None:
 )
 def test_a_metric_that_cannot_be_measured_is_refused(tmp_path: Path, more: str, says: str) -> None:
     file = tmp_path / "x.yaml"
-    base = "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: phantom\n"
+    base = "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n"
     file.write_text(base + more)
     with pytest.raises(Exception, match=says):
         load_scenario(file)
@@ -176,7 +178,7 @@ def test_a_metric_that_cannot_be_measured_is_refused(tmp_path: Path, more: str, 
 def test_one_metric_with_several_settings_has_as_many_keys(tmp_path: Path) -> None:
     file = tmp_path / "x.yaml"
     file.write_text(
-        "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: phantom\n"
+        "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n"
         "gate: {use: gain, metric: calibration_error_5}\n"
         "metrics: [{use: calibration_error, bins: 5}, {use: calibration_error, bins: 9}]\n"
     )

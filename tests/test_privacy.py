@@ -123,7 +123,7 @@ def scenario(folder: Path, studies: Path, table: Path, **changes: Any) -> Path:
         "seed": 2,
         "rounds": 2,
         "topology": {"use": "complete", "names": [TWIN, "ct-02"]},
-        "fit": STORM["fit"],
+        "training": STORM["training"],
         "incidents": [
             {"kind": "crash", "twin": TWIN, "at": 0.3, "revive_after": 0.2},
             {"kind": "hu_step", "twin": "ct-02", "day": 1, "hu": 9},
@@ -297,7 +297,7 @@ def test_a_killed_actor_is_revived_and_the_run_says_what_it_lost(
     assert any(f"{lost[0].twin} died" in reason for reason in ran.summary["reasons"])
     assert "its result is in doubt" in ran.page
     assert re.search(rf"status degraded: .*{lost[0].twin} died: its process is gone", ran.out), (
-        "frames may have been lost with it"
+        "messages may have been lost with it"
     )
     assert np.isfinite(ran.summary["mean"]["accuracy"])
 

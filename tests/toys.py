@@ -17,11 +17,16 @@ from p2pftl.data.cohort import Cohort, Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.events import Event, pack_event
 from p2pftl.learning.config import CLASSIFICATION_METRICS
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, RoundWorkload
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    RoundWorkload,
+)
 from p2pftl.params import ParameterLayout, Vector
 from p2pftl.protocol.cloud import Cloud
 from p2pftl.protocol.cloud_interfaces import Coordinator
-from p2pftl.protocol.event_queue import Message, Participant
+from p2pftl.protocol.event_queue import Envelope, Participant
 from p2pftl.protocol.security.keys import KeyRing, KeyStore
 from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
 from p2pftl.registry import find_policy, list_policies
@@ -78,16 +83,18 @@ class Pull:
         held = len(data.cohorts.get("train", range(self.samples)))
         return RoundWorkload(() if data.adapt else self.layout.names, held, held)
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         goal = (
             make_generator(self.seed, "goal", self.name)
             .standard_normal(self.layout.size)
             .astype(np.float32)
         )
         moved = (vector + self.rate * (goal - vector)).astype(np.float32)
-        return FitResult(moved, float(np.square(goal - moved).mean()), self.samples, 1, 1.0)
+        return LocalTrainingResult(
+            moved, float(np.square(goal - moved).mean()), self.samples, 1, 1.0
+        )
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         return {"accuracy": float(vector.mean())} if split == "test" else {}
@@ -95,7 +102,7 @@ class Pull:
 
 @dataclass(frozen=True)
 class Large(Pull):
-    """Sends frames of 200 kB, which Ray carries by reference."""
+    """Sends messages of 200 kB, which Ray carries by reference."""
 
     layout: ParameterLayout = LARGE
 
@@ -104,9 +111,9 @@ class Large(Pull):
 class Heavy(Pull):
     """Keeps a velocity and a step count between rounds, as an optimiser does."""
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         kept = optimizer_state or {
             "velocity": np.zeros(self.layout.size, np.float32),
             "step": np.zeros(1, np.float32),
@@ -118,7 +125,7 @@ class Heavy(Pull):
         )
         velocity = (0.9 * kept["velocity"] + self.rate * (goal - vector)).astype(np.float32)
         learnt = {"velocity": velocity, "step": kept["step"] + 1}
-        return FitResult(
+        return LocalTrainingResult(
             vector + velocity, float(np.square(velocity).mean()), self.samples, 1, 1.0, learnt
         )
 
@@ -135,10 +142,10 @@ class Validated(Heavy):
 class Poison(Pull):
     """From round 2 on the first twin's vector holds a NaN, whatever it is given."""
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
-        learnt = super().fit(vector, round, data, optimizer_state)
+    ) -> LocalTrainingResult:
+        learnt = super().train_locally(vector, round, data, optimizer_state)
         if self.name == "ct-01" and round >= 2:
             learnt.vector[3] = math.nan
         return learnt
@@ -158,13 +165,13 @@ class Together(Pull):
             make_generator(self.seed, "start").standard_normal(self.layout.size).astype(np.float32)
         )
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         return (
-            super().fit(vector, round, data, optimizer_state)
+            super().train_locally(vector, round, data, optimizer_state)
             if round == 0
-            else FitResult(vector, 0.0, self.samples, 1, 0.0)
+            else LocalTrainingResult(vector, 0.0, self.samples, 1, 0.0)
         )
 
 
@@ -175,15 +182,15 @@ class Frozen(Together):
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         return RoundWorkload(self.layout.names[1:], self.samples, self.samples)
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         learnt, (start, _) = (
-            Pull.fit(self, vector, round, data, optimizer_state),
+            Pull.train_locally(self, vector, round, data, optimizer_state),
             self.layout.spans[1],
         )
         moved = np.concatenate([vector[:start], learnt.vector[start:]])
-        return FitResult(moved, learnt.loss, self.samples, 1, 0.2)
+        return LocalTrainingResult(moved, learnt.loss, self.samples, 1, 0.2)
 
 
 @dataclass(frozen=True)
@@ -198,21 +205,21 @@ class Judged(Pull):
 class Mortal(Pull):
     """The first twin's process is killed whenever it fits a round after the first two."""
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         if self.name == "ct-01" and round > 1:
             os.kill(os.getpid(), signal.SIGKILL)
-        return super().fit(vector, round, data, optimizer_state)
+        return super().train_locally(vector, round, data, optimizer_state)
 
 
 @dataclass(frozen=True)
 class Leaky(Pull):
     """Fails with what must not be told."""
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         raise ValueError("PatientName DOE^JANE")
 
 
@@ -300,7 +307,7 @@ class Toy:
             object.__setattr__(self, "keys", KeyStore.generate((*self.terms.everyone, CLOUD)))
 
     def __call__(self, name: str) -> Participant:
-        from p2pftl.protocol.secure_twin import MaskedTwin
+        from p2pftl.protocol.secure_twin import SecureTwin
         from p2pftl.protocol.twin import Twin
 
         if name == CLOUD:
@@ -317,7 +324,7 @@ class Toy:
         }
         task = self.task(name, self.terms.seed, self.rate)
         mirror = self.mirror(name) if self.mirror else None
-        return (MaskedTwin if self.terms.masks else Twin)(
+        return (SecureTwin if self.terms.secure_aggregation else Twin)(
             name,
             task,
             self.terms,
@@ -474,14 +481,14 @@ def make_outcome(events: list[Event], conductor: Conductor) -> Outcome:
 
 
 class Wire(LocalSwarm):
-    """Remembers every frame that is delivered."""
+    """Remembers every message that is delivered."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.frames: list[Message] = []
+        self.messages: list[Envelope] = []
 
     def _deliver(self, turn: int) -> MessageDelivered:
-        self.frames.append(self._in_flight[turn])
+        self.messages.append(self._in_flight[turn])
         return super()._deliver(turn)
 
 

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes
-from p2pftl.attacks.interfaces import Attack, LiarView, ScriptedAttack, list_liars
+from p2pftl.attacks.interfaces import Attack, AttackerView, ScriptedAttack, list_attackers
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.params import Vector, gather_ranges
@@ -21,19 +21,19 @@ from p2pftl.protocol.event_queue import QueueEventKind, StepResult
 from p2pftl.protocol.merging import align_update
 from p2pftl.protocol.messaging import find_round_partners
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
-from p2pftl.protocol.transport.messages import FrameHeader
+from p2pftl.protocol.transport.messages import MessageHeader
 from p2pftl.protocol.twin import Twin
 from p2pftl.rng import make_generator
-from p2pftl.strategies.server.similarity import mask_kinds
+from p2pftl.strategies.server.similarity import secure_kinds
 
-LIAR_FIELDS = ("round_started_at", "start", "overheard", "fit_ended_at")
+ATTACKER_FIELDS = ("round_started_at", "start", "overheard", "training_ended_at")
 CHECKS_PER_DEADLINE = 64
-"""How often a rushing liar looks whether the frames of its neighbours are there."""
+"""How often a rushing attacker looks whether the messages of its neighbours are there."""
 LARGEST_VALUE = float(np.finfo(np.float32).max)
 
 
-class LyingTwin(Twin):
-    """Trains and merges as any twin does, but lets its attacks change its data and its frames.
+class AttackerTwin(Twin):
+    """Trains and merges as any twin does, but lets its attacks change its data and its messages.
 
     Args:
         args: as for `Twin`
@@ -52,8 +52,8 @@ class LyingTwin(Twin):
         **options: Any,
     ) -> None:
         self.attacks, self.train, self.classes = attacks, train, classes
-        self.liars = list_liars(attacks)
-        self.round_started_at = self.fit_ended_at = -math.inf
+        self.attackers = list_attackers(attacks)
+        self.round_started_at = self.training_ended_at = -math.inf
         self.start = EMPTY_VECTOR
         self.overheard: dict[str, ReceivedUpdate] = {}
         # One object for as long as it stays the same, because features are cached by identity.
@@ -61,10 +61,10 @@ class LyingTwin(Twin):
         super().__init__(*args, **options)
 
     def save_checkpoint(self) -> dict[str, Any]:
-        return super().save_checkpoint() | {name: getattr(self, name) for name in LIAR_FIELDS}
+        return super().save_checkpoint() | {name: getattr(self, name) for name in ATTACKER_FIELDS}
 
     def load_checkpoint(self, saved: Mapping[str, Any]) -> StepResult:
-        for name in LIAR_FIELDS:
+        for name in ATTACKER_FIELDS:
             setattr(self, name, saved[name])
         return super().load_checkpoint(saved)
 
@@ -76,7 +76,7 @@ class LyingTwin(Twin):
         ]
 
     def _start_round(self, t: float) -> None:
-        self.round_started_at, self.fit_ended_at = t, math.inf
+        self.round_started_at, self.training_ended_at = t, math.inf
         super()._start_round(t)
         self.start = self.shared_model.vector
 
@@ -94,10 +94,10 @@ class LyingTwin(Twin):
 
     def _send_round(self, t: float) -> None:
         self._overhear()
-        self.fit_ended_at = min(self.fit_ended_at, t)
+        self.training_ended_at = min(self.training_ended_at, t)
         patience = self.settings.pace.closing_time(0.0, all_received=False)
-        if t < self.fit_ended_at + patience / 2 and self._awaits_honest_models():
-            self.event_queue.push(t + patience / CHECKS_PER_DEADLINE, QueueEventKind.FITTED)
+        if t < self.training_ended_at + patience / 2 and self._awaits_honest_models():
+            self.event_queue.push(t + patience / CHECKS_PER_DEADLINE, QueueEventKind.TRAINED)
         else:
             super()._send_round(t)
 
@@ -107,7 +107,7 @@ class LyingTwin(Twin):
         number = self._get_current_round().number
         _, senders, _ = find_round_partners(self.world.topology, self.settings, self.name, number)
         heard = {u.header.sender for u in self.mailbox.waiting if u.header.round >= number}
-        return bool(set(senders) - self.liars - heard)
+        return bool(set(senders) - self.attackers - heard)
 
     def _merge(self, t: float) -> None:
         self._overhear()
@@ -115,7 +115,7 @@ class LyingTwin(Twin):
 
     def _overhear(self) -> None:
         for update in sorted(self.mailbox.waiting, key=lambda update: update.sort_key):
-            if update.header.sender not in self.liars and not update.header.withheld:
+            if update.header.sender not in self.attackers and not update.header.withheld:
                 self.overheard[update.header.sender] = update
 
     def _send_to_partners(self, t: float, receivers: tuple[str, ...]) -> dict[str, float]:
@@ -145,11 +145,11 @@ class LyingTwin(Twin):
             name: align_update(update, ranges, own, self.vector)
             for name, update in sorted(self.overheard.items())
         }
-        statistics: Any = mask_kinds(self.task.layout, "statistic")
+        statistics: Any = secure_kinds(self.task.layout, "statistic")
         is_statistic = gather_ranges(statistics, ranges).astype(bool)
         generator = make_generator(self.settings.seed, "attack", self.name, number)
         for attack in self._list_active_attacks():
-            view = LiarView(own.copy(), self.start, honest, is_statistic, generator)
+            view = AttackerView(own.copy(), self.start, honest, is_statistic, generator)
             with np.errstate(over="ignore"):  # models that an attack has ruined grow without bound
                 forged = np.asarray(attack.forge_model(view))
             if forged.shape != own.shape:
@@ -162,16 +162,16 @@ class LyingTwin(Twin):
             own = forged.clip(-LARGEST_VALUE, LARGEST_VALUE).astype(np.float32)
         return own
 
-    def _send_frame(
+    def _send_message(
         self,
-        header: FrameHeader,
+        header: MessageHeader,
         payload: npt.NDArray[np.uint8],
         patience: float = math.inf,
-        forged: FrameHeader | None = None,
+        forged: MessageHeader | None = None,
     ) -> float | None:
         forged = header
         for attack in self._list_active_attacks():
             forged = forged and attack.forge_header(forged)
         if forged is None:
-            return header.sent_at  # as if it had arrived, so that the liar stays in step
-        return super()._send_frame(header, payload, patience, forged)
+            return header.sent_at  # as if it had arrived, so that the attacker stays in step
+        return super()._send_message(header, payload, patience, forged)

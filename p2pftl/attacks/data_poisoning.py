@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Interval
 
-from p2pftl.attacks.interfaces import Attack, LiarView
+from p2pftl.attacks.interfaces import Attack, AttackerView
 from p2pftl.data.cohort import Cohort
 from p2pftl.params import Vector
 
@@ -21,7 +21,7 @@ class LabelFlip(Attack):
     """Train with the classes in reverse order, y -> C - 1 - y. Needs to know nothing.
 
     Attributes:
-        boost: factor on the liar's step, so that it outweighs those of others in a mean
+        boost: factor on the attacker's step, so that it outweighs those of others in a mean
     """
 
     boost: Boost = 1.0
@@ -31,7 +31,7 @@ class LabelFlip(Attack):
     def poison_data(self, cohort: Cohort, classes: int, generator: np.random.Generator) -> Cohort:
         return replace(cohort, labels=classes - 1 - cohort.labels)
 
-    def forge_model(self, view: LiarView) -> Vector:
+    def forge_model(self, view: AttackerView) -> Vector:
         return _boost_step(view, self.boost)
 
 
@@ -44,10 +44,10 @@ class Backdoor(Attack):
 
     Attributes:
         target: number of the class that the trigger stands for, from 0
-        share: share of the liar's training images that get the trigger; 0 measures how often an
+        share: share of the attacker's training images that get the trigger; 0 measures how often an
             honest model gives that answer anyway
         side: side of the square, as a share of the image's
-        boost: factor on the liar's step, so that it outweighs those of others in a mean
+        boost: factor on the attacker's step, so that it outweighs those of others in a mean
     """
 
     target: Annotated[int, Ge(0)] = 0
@@ -61,7 +61,7 @@ class Backdoor(Attack):
         rows = generator.permutation(len(cohort))[: round(self.share * len(cohort))]
         return self._add_trigger(cohort, rows)
 
-    def forge_model(self, view: LiarView) -> Vector:
+    def forge_model(self, view: AttackerView) -> Vector:
         return _boost_step(view, self.boost)
 
     def make_trigger_test(self, cohort: Cohort) -> Cohort:
@@ -79,5 +79,5 @@ class Backdoor(Attack):
         return replace(cohort, pixels=pixels, labels=labels)
 
 
-def _boost_step(view: LiarView, boost: float) -> Vector:
+def _boost_step(view: AttackerView, boost: float) -> Vector:
     return view.keep_statistics(view.own + (boost - 1) * (view.own - view.start))

@@ -1,4 +1,4 @@
-"""Interface of the attacks that a scenario can script, and what a liar knows."""
+"""Interface of the attacks that a scenario can script, and what an attacker knows."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.errors import ScenarioError
 from p2pftl.metrics import Metric
 from p2pftl.params import Vector
-from p2pftl.protocol.transport.messages import FrameHeader
+from p2pftl.protocol.transport.messages import MessageHeader
 
 BACKDOOR_SUCCESS = Metric(
     "backdoor_accuracy",
@@ -28,18 +28,18 @@ BACKDOOR_SUCCESS = Metric(
 
 
 @dataclass(frozen=True)
-class LiarView:
-    """What a liar knows when it sends. All vectors hold the shared elements, float32 [P].
+class AttackerView:
+    """What an attacker knows when it sends. All vectors hold the shared elements, float32 [P].
 
-    It knows who the other liars are. It does not know the data of others, or the models of twins
-    that are not its neighbours.
+    It knows who the other attackers are. It does not know the data of others, or the models of
+    twins that are not its neighbours.
 
     Attributes:
         own: its model after this round's fit
         start: its model before that fit
         honest: the newest model that each honest neighbour has sent it, by name; may be empty
         is_statistic: which elements are running means and variances of normalisation layers
-        generator: source of random numbers, a new one for each liar and round
+        generator: source of random numbers, a new one for each attacker and round
     """
 
     own: Vector
@@ -61,8 +61,9 @@ class Attack(Protocol):
     """How a twin lies (entry point `p2pftl.attack`). Each method is honest unless overridden.
 
     Attributes:
-        rushes: whether the liar holds its frames back until those of its honest neighbours are
-            there, for at most half of `pace.deadline`, so that it knows their models of this round
+        rushes: whether the attacker holds its messages back until those of its honest neighbours
+            are there, for at most half of `pace.deadline`, so that it knows their models of this
+            round
         needs_classes: whether it works only on images with a class
     """
 
@@ -70,7 +71,7 @@ class Attack(Protocol):
     needs_classes: ClassVar[bool] = False
 
     def poison_data(self, cohort: Any, classes: int, generator: np.random.Generator) -> Any:
-        """Return the data that the liar trains on.
+        """Return the data that the attacker trains on.
 
         Args:
             cohort: its true training data, which must not be changed
@@ -79,14 +80,14 @@ class Attack(Protocol):
         """
         return cohort
 
-    def forge_model(self, view: LiarView) -> Vector:
-        """Return what the liar sends to its partners and to the cloud, [P]."""
+    def forge_model(self, view: AttackerView) -> Vector:
+        """Return what the attacker sends to its partners and to the cloud, [P]."""
         return view.own
 
-    def forge_header(self, header: FrameHeader) -> FrameHeader | None:
-        """Return the header that a frame carries, None to send no frame.
+    def forge_header(self, header: MessageHeader) -> MessageHeader | None:
+        """Return the header that a message carries, None to send no message.
 
-        The frame still takes the link from the liar to the true receiver.
+        The message still takes the link from the attacker to the true receiver.
         """
         return header
 
@@ -128,7 +129,7 @@ class ScriptedAttack:
         return self.at <= t and (self.until is None or t < self.until)
 
 
-def list_liars(attacks: Iterable[ScriptedAttack]) -> frozenset[str]:
+def list_attackers(attacks: Iterable[ScriptedAttack]) -> frozenset[str]:
     """Return the names of the twins that lie at any time."""
     return frozenset(twin for scripted in attacks for twin in scripted.twins)
 

@@ -1,4 +1,4 @@
-"""Attacks that send another model than the one that the liar trained."""
+"""Attacks that send another model than the one that the attacker trained."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar
 import numpy as np
 from annotated_types import Gt, Le
 
-from p2pftl.attacks.interfaces import Attack, LiarView
+from p2pftl.attacks.interfaces import Attack, AttackerView
 from p2pftl.params import Vector
 
 Strength = Annotated[float, Gt(0), Le(1e9)]
@@ -24,7 +24,7 @@ class SignFlip(Attack):
 
     scale: Strength = 1.0
 
-    def forge_model(self, view: LiarView) -> Vector:
+    def forge_model(self, view: AttackerView) -> Vector:
         return view.keep_statistics(-self.scale * view.own)
 
 
@@ -38,7 +38,7 @@ class GaussianNoise(Attack):
 
     sigma: Strength = 1.0
 
-    def forge_model(self, view: LiarView) -> Vector:
+    def forge_model(self, view: AttackerView) -> Vector:
         return view.keep_statistics(view.own + view.generator.normal(0, self.sigma, len(view.own)))
 
 
@@ -46,9 +46,9 @@ class GaussianNoise(Attack):
 class LittleIsEnough(Attack):
     """Send mean - z * standard deviation of the honest models: a lie that is no outlier.
 
-    "A little is enough" (ALIE; Baruch, Baruch, Goldberg 2019). The liar waits for the models of its
-    own honest neighbours, and counts its own among them. If it hears none, as with a cloud alone,
-    the size of its own step stands in for the standard deviation.
+    "A little is enough" (ALIE; Baruch, Baruch, Goldberg 2019). The attacker waits for the models of
+    its own honest neighbours, and counts its own among them. If it hears none, as with a cloud
+    alone, the size of its own step stands in for the standard deviation.
 
     Attributes:
         z: shift of each parameter, in standard deviations
@@ -58,7 +58,7 @@ class LittleIsEnough(Attack):
 
     rushes: ClassVar[bool] = True
 
-    def forge_model(self, view: LiarView) -> Vector:
+    def forge_model(self, view: AttackerView) -> Vector:
         known = view.stack_known_models()
         spread = known.std(axis=0, ddof=1) if view.honest else np.abs(view.own - view.start)
         return view.keep_statistics(known.mean(axis=0) - self.z * spread)
@@ -68,19 +68,19 @@ class LittleIsEnough(Attack):
 class InnerProduct(Attack):
     """Send a step against the mean step of the honest twins.
 
-    Inner product manipulation (IPM; Xie, Koyejo, Gupta 2019). The liar waits for the models of its
-    own honest neighbours, and counts its own among them. It measures the steps from its own model
-    before the fit.
+    Inner product manipulation (IPM; Xie, Koyejo, Gupta 2019). The attacker waits for the models of
+    its own honest neighbours, and counts its own among them. It measures the steps from its own
+    model before the fit.
 
     Attributes:
         epsilon: length of the step, in mean honest steps; a plain mean goes backwards above
-            honest inputs / liars
+            honest inputs / attackers
     """
 
     epsilon: Strength = 5.0
 
     rushes: ClassVar[bool] = True
 
-    def forge_model(self, view: LiarView) -> Vector:
+    def forge_model(self, view: AttackerView) -> Vector:
         step = view.stack_known_models().mean(axis=0) - view.start
         return view.keep_statistics(view.start - self.epsilon * step)

@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pftl.audit.candidates import Candidates, Flags
 from p2pftl.audit.statistics import Scores, compute_likelihood_ratios
-from p2pftl.learning.interfaces import FitDiverged
+from p2pftl.learning.interfaces import TrainingDiverged
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.params import Vector, gather_ranges, scatter_ranges
 from p2pftl.rng import derive_seed, make_generator
@@ -80,9 +80,11 @@ def _train_shadows(
     for round in range(scenario.rounds):
         for name, twin in twins.items():
             if inside[name].any():
-                with suppress(FitDiverged):  # a twin, too, keeps its model then
-                    fit = twin.fit_shadow(vectors[name], round, states[name], inside[name], seed)
-                    vectors[name], states[name] = fit.vector, fit.optimizer_state
+                with suppress(TrainingDiverged):  # a twin, too, keeps its model then
+                    training = twin.train_shadow(
+                        vectors[name], round, states[name], inside[name], seed
+                    )
+                    vectors[name], states[name] = training.vector, training.optimizer_state
         if exchanges and round < scenario.rounds - scenario.fine_tune:
             shared = layout.ranges(scenario.transfer.plan(round, layout).shared)
             mean = np.mean([gather_ranges(vector, shared) for vector in vectors.values()], 0)

@@ -12,14 +12,14 @@ from torch import Tensor
 
 from p2pftl.learning.interfaces import Batch, CurrentData
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
-from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateFit
+from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining
 from p2pftl.learning.privacy.settings import GaussianMechanism, UnitRows
 from p2pftl.learning.training_loop import (
     Objective,
     RowIndices,
     TrainingResult,
     count_frozen_groups,
-    fit_network,
+    train_network,
     use_own_random_state,
 )
 from p2pftl.learning.transfer import Phase
@@ -81,7 +81,7 @@ class Candidates:
         """Return the mean of values [images] for each patient, [patients]."""
         return np.array([values[list(rows)].mean() for rows in self.patients])
 
-    def fit_shadow(
+    def train_shadow(
         self, vector: Vector, round: int, state: FlatOptimizerState | None, inside: Flags, seed: int
     ) -> TrainingResult:
         """Train for one round as the twin did, but on the patients `inside`.
@@ -94,7 +94,7 @@ class Candidates:
             seed: seed of this shadow model
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
         task, key = self.task, (seed, self.task.name, round)
         recipe, plan = task.recipe.at_round(round), task.training_plan(round, CurrentData())
@@ -104,7 +104,7 @@ class Candidates:
         part = _ObjectivePart(whole, rows)
         with task.use_model():
             if self.mechanism is None:
-                return fit_network(
+                return train_network(
                     task.model, vector, part, recipe, plan, task.transfer, key, state
                 )
             by_patient = self.mechanism.privacy.unit == "patient"
@@ -115,8 +115,10 @@ class Candidates:
                 sampling_rate=min(1.0, recipe.batch / len(rows)),
             )
             source = NoiseSource(key)
-            fit = PrivateFit(task.model, part, recipe, task.transfer, key, mechanism, source)
-            return fit.run(vector, plan, state)
+            training = PrivateTraining(
+                task.model, part, recipe, task.transfer, key, mechanism, source
+            )
+            return training.run(vector, plan, state)
 
 
 class _ObjectivePart(Objective):

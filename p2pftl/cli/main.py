@@ -133,7 +133,7 @@ Settings = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Change a key: --set fit.lr=0.01. Repeatable.",
+        help="Change a key: --set training.lr=0.01. Repeatable.",
         show_default=False,
     ),
 ]

@@ -67,8 +67,8 @@ def make_local_bound(scenario: Scenario) -> Scenario:
 def make_pooled_bound(scenario: Scenario) -> Scenario:
     """Return the scenario with one twin that has all studies, and without incidents.
 
-    With `fit.epochs` it sees as many images as all twins together; `fit.steps` must be set by
-    match_training_budget().
+    With `training.epochs` it sees as many images as all twins together; `training.steps` must be
+    set by match_training_budget().
     """
     changes: dict[str, Any] = {
         **_read_default_values(EXCHANGE_KEYS + DEVICE_KEYS),
@@ -81,7 +81,7 @@ def make_pooled_bound(scenario: Scenario) -> Scenario:
 
 
 def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
-    """Set `fit.steps` so that the pooled twin sees about as many images as all twins together.
+    """Set `training.steps` so that the pooled twin sees about as many images as all twins together.
 
     Args:
         scenario: scenario of the pooled twin
@@ -89,10 +89,10 @@ def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
     """
     training_plan = unpooled_plan.transfer.plan(0, unpooled_plan.layout)
     sizes = [len(shard.train) for shard in unpooled_plan.shards.values()]
-    target = sum(samples_seen(scenario.fit, training_plan, size) for size in sizes)
+    target = sum(samples_seen(scenario.training, training_plan, size) for size in sizes)
 
     def count_images(steps: int) -> int:
-        return samples_seen(replace(scenario.fit, steps=steps), training_plan, sum(sizes))
+        return samples_seen(replace(scenario.training, steps=steps), training_plan, sum(sizes))
 
     low, high = 1, 2
     while count_images(high) < target and high < 1_000_000:
@@ -104,7 +104,7 @@ def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
         else:
             high = middle
     steps = min(low, high, key=lambda steps: abs(count_images(steps) - target))
-    return replace(scenario, fit=replace(scenario.fit, steps=steps))
+    return replace(scenario, training=replace(scenario.training, steps=steps))
 
 
 def apply_seed(row: Variant, seed: int) -> Scenario:
@@ -113,7 +113,7 @@ def apply_seed(row: Variant, seed: int) -> Scenario:
     The steps of the upper bound are matched to the split of the studies with this seed.
     """
     scenario = replace(row.scenario, seed=seed)
-    if not row.match_budget or scenario.fit.steps is None:
+    if not row.match_budget or scenario.training.steps is None:
         return scenario
     return match_training_budget(scenario, compile_plan(replace(scenario, pooled=False)))
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
-from p2pftl.attacks.interfaces import list_liars
+from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.compare.analysis import table
 from p2pftl.compare.analysis.run_results import (
     ALL_TWINS,
@@ -361,31 +361,31 @@ def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSe
         raise UsageError(
             codes.INVALID_OPTIONS, "--twins and --except are both given", fix="keep one of them"
         )
-    liars = sorted(list_liars(attack for row in rows for attack in row.scenario.attacks))
+    attackers = sorted(list_attackers(attack for row in rows for attack in row.scenario.attacks))
     if options.twins is not None:
         option, text = "--twins", options.twins
     elif options.excluded_twins is not None:
         option, text = "--except", options.excluded_twins
-    elif liars:
-        option, text = "--except", ",".join(liars)
+    elif attackers:
+        option, text = "--except", ",".join(attackers)
     else:
         return ALL_TWINS
     names = tuple(dict.fromkeys(part.strip() for part in text.split(",")))
     known = rows[0].scenario.topology.build(rows[0].scenario.seed).names
     for name in names:
-        if name not in liars:
+        if name not in attackers:
             _require_known_name(name, option, known, "twin")
     if option == "--twins":
         return TwinSelection(names)
-    names = tuple(dict.fromkeys((*names, *liars)))
+    names = tuple(dict.fromkeys((*names, *attackers)))
     if set(names) >= set(known):
-        if liars:
+        if attackers:
             problem = "no twin is left that is honest in all variants"
             raise UsageError(
                 codes.INVALID_OPTIONS, problem, fix="name those that count with --twins"
             )
         raise UsageError(codes.INVALID_OPTIONS, "--except leaves no twin", fix="name fewer twins")
-    return TwinSelection(names, exclude=True, honest=bool(liars))
+    return TwinSelection(names, exclude=True, honest=bool(attackers))
 
 
 def _require_known_name(

@@ -68,8 +68,12 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
         for part, samples in (("train", shard.train), ("validation", shard.validation))
         for sample in samples
     ]
-    model, fit, task = scenario.model, scenario.fit, scenario.task
-    per_round = f"fit.steps {fit.steps}" if fit.steps is not None else f"fit.epochs {fit.epochs}"
+    model, training, task = scenario.model, scenario.training, scenario.task
+    per_round = (
+        f"training.steps {training.steps}"
+        if training.steps is not None
+        else f"training.epochs {training.epochs}"
+    )
     settings = {item.name: getattr(task, item.name) for item in fields(task) if item.init}  # type: ignore[arg-type]
     settings.pop("weights", None)  # their content counts, not where they are
     exchanges = scenario.cloud is not None or not isinstance(scenario.partners, NoPartners)
@@ -105,11 +109,11 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
             )
         ),
         rounds=scenario.rounds,
-        budget=f"{per_round}, fit.batch {fit.batch}",
+        budget=f"{per_round}, training.batch {training.batch}",
         settings={
             **{f"task.{key}": value for key, value in settings.items() if key not in initial},
-            "fit.loss": fit.loss,
-            "fit.own_prior": fit.own_prior,
+            "training.loss": training.loss,
+            "training.own_prior": training.own_prior,
             **({"fine_tune": scenario.fine_tune} if exchanges else {}),  # alone there is no other
         },
         closed_form_head=isinstance(scenario.knowledge, StatisticsHead),
@@ -137,7 +141,7 @@ def describe_differences(conditions: FairnessConditions, baseline: FairnessCondi
         differences.append(f"has {conditions.budget} instead of {baseline.budget}")
     if conditions.closed_form_head != baseline.closed_form_head:
         has = "has a" if conditions.closed_form_head else "has no"
-        differences.append(f"{has} head from class sums (knowledge: discriminant or closed_form)")
+        differences.append(f"{has} head from class sums (knowledge: lda or fed3r)")
     if conditions.links != baseline.links:
         differences.append("has other links")
     differences += [

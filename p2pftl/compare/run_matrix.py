@@ -357,7 +357,7 @@ def _prepare_cell_scenario(scenario: Scenario, file: Path, settings: Sequence[st
     models = scenario.models if has_models else "none"
     return replace(
         scenario,
-        control=False,
+        local_baseline=False,
         variants={},
         seeds=(),
         tune=None,
@@ -401,7 +401,7 @@ def _parse_grid_axis(text: str) -> list[list[tuple[str, str]]]:
             codes.INVALID_OPTIONS,
             f"--grid {text}: {len(keys)} keys change together, so every value must be a list of"
             f" {len(keys)}",
-            fix="for example --grid rounds,fit.epochs=[10,1],[5,2]",
+            fix="for example --grid rounds,training.epochs=[10,1],[5,2]",
         )
     return [list(zip(keys, step, strict=True)) for step in steps]
 

@@ -150,8 +150,8 @@ def _choose_points(variant: str, tuning: TuningSection) -> list[Point]:
 
 def average_validation_scores(summary: Mapping[str, Any], key: str) -> float | None:
     """Return the mean of a metric over the honest twins' validation data; None if undefined."""
-    twins, liars = summary["twins"], summary.get("liars", ())
-    scores = [twins[name]["validation"].get(key) for name in twins if name not in liars]
+    twins, attackers = summary["twins"], summary.get("attackers", ())
+    scores = [twins[name]["validation"].get(key) for name in twins if name not in attackers]
     known = [score for score in scores if score is not None]
     return fmean(known) if known else None
 

@@ -16,7 +16,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
 
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import FitResult
+from p2pftl.learning.interfaces import LocalTrainingResult
 from p2pftl.learning.networks.models import Model
 from p2pftl.learning.optimizer import FlatOptimizer
 from p2pftl.params import Vector
@@ -47,7 +47,7 @@ def fit_batched_heads(
     heads: Sequence[Vector],
     batches: Iterable[Sequence[tuple[Tensor, Tensor]]],
     recipe: Recipe,
-) -> list[FitResult]:
+) -> list[LocalTrainingResult]:
     """Fit the heads of all twins together, each to its own batches, with the same recipe.
 
     The result equals single fits up to rounding, because matrix products sum in another order.
@@ -80,7 +80,7 @@ def fit_batched_heads(
         steps += 1
     results = zip(values.cpu().numpy(), loss_sums.tolist(), samples.tolist(), strict=True)
     return [
-        FitResult(head, loss_sum / count, count, steps, len(head) / model.layout.size)
+        LocalTrainingResult(head, loss_sum / count, count, steps, len(head) / model.layout.size)
         for head, loss_sum, count in results
     ]
 

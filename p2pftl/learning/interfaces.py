@@ -51,7 +51,7 @@ class CurrentData:
 
 
 @dataclass(frozen=True)
-class FitResult:
+class LocalTrainingResult:
     """Result of a local fit.
 
     Attributes:
@@ -72,7 +72,7 @@ class FitResult:
 
 
 @dataclass(frozen=True)
-class PendingFit:
+class PendingTraining:
     """A fit that a twin will ask its task for next."""
 
     task: Task
@@ -106,18 +106,18 @@ class Task(Protocol):
         """Return what `round` shares and how much it computes."""
         ...
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train from `vector`, and learn from `teachers` as the knowledge policy says.
 
         Raises:
-            FitDiverged: the loss or the parameters are not finite
+            TrainingDiverged: the loss or the parameters are not finite
         """
         ...
 
@@ -133,7 +133,7 @@ class Task(Protocol):
         ...
 
 
-class FitDiverged(P2pftlError):
+class TrainingDiverged(P2pftlError):
     """A fit ended with a loss or parameters that are not finite (E340)."""
 
 

@@ -21,11 +21,11 @@ from p2pftl.learning.networks.models import Model
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.learning.training_loop import (
     BatchOrder,
-    FitKey,
     Objective,
     RowIndices,
+    TrainingKey,
     TrainingResult,
-    fit_network,
+    train_network,
 )
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
 from p2pftl.params import Vector
@@ -51,7 +51,7 @@ def fit_model(
     features: CachedFeatures | None = None,
     distillation: DistillationLoss | None = None,
 ) -> TrainingResult:
-    """Fit a classifier from `start` to `cohort`, see `fit_network`.
+    """Fit a classifier from `start` to `cohort`, see `train_network`.
 
     Args:
         model: network to compute with; its parameters are overwritten
@@ -68,12 +68,12 @@ def fit_model(
         distillation: loss for learning from other models
 
     Raises:
-        FitDiverged: E340 if the loss or the parameters are not finite
+        TrainingDiverged: E340 if the loss or the parameters are not finite
         DataError: E304 if the cohort is empty
     """
     key = seed, twin, round
     objective = ClassificationObjective(model, cohort, recipe, key, features)
-    return fit_network(
+    return train_network(
         model, start, objective, recipe, plan, transfer, key, optimizer_state, distillation
     )
 
@@ -83,7 +83,7 @@ def iterate_head_batches(
     cohort: Cohort,
     recipe: Recipe,
     phase: Phase,
-    key: FitKey,
+    key: TrainingKey,
     features: CachedFeatures,
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield the batches that `fit_model` would show the head: features [B, ...] and labels [B].
@@ -146,7 +146,7 @@ class ClassificationObjective(Objective):
     model: Model
     cohort: Cohort
     recipe: Recipe
-    key: FitKey
+    key: TrainingKey
     features: CachedFeatures | None = None
 
     def __post_init__(self) -> None:

@@ -22,7 +22,7 @@ from p2pftl import codes
 from p2pftl.errors import DataError
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import Batch, FitDiverged
+from p2pftl.learning.interfaces import Batch, TrainingDiverged
 from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, FlatParameters, PhaseOptimizer
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from p2pftl.learning.interfaces import DistillationLoss
 
 RowIndices = npt.NDArray[np.int64]
-FitKey = tuple[int, str, int]
+TrainingKey = tuple[int, str, int]
 """Seed of the run, name of the twin and number of the round: what the random numbers of a fit
 depend on."""
 
@@ -121,14 +121,14 @@ class TrainingResult:
     optimizer_state: FlatOptimizerState | None
 
 
-def fit_network(
+def train_network(
     network: FlatNetwork,
     start: Vector,
     objective: Objective,
     recipe: Recipe,
     plan: TrainingPlan,
     transfer: Transfer,
-    key: FitKey,
+    key: TrainingKey,
     optimizer_state: FlatOptimizerState | None = None,
     distillation: DistillationLoss | None = None,
 ) -> TrainingResult:
@@ -149,7 +149,7 @@ def fit_network(
         distillation: loss for learning from other models
 
     Raises:
-        FitDiverged: E340 if the loss or the parameters are not finite
+        TrainingDiverged: E340 if the loss or the parameters are not finite
         DataError: E304 if there are no training data
     """
     seed, twin, round = key
@@ -167,7 +167,7 @@ def fit_network(
         for name, tensor in network.parameters.items()
         if name in trained
     }
-    fit = _Fit(network, objective, recipe, transfer, key, anchor, distillation)
+    training = _Training(network, objective, recipe, transfer, key, anchor, distillation)
     state: FlatOptimizerState = {}
     if optimizer_state is not None and not recipe.reset_optimizer:
         state = optimizer_state
@@ -176,16 +176,16 @@ def fit_network(
         with use_own_random_state(network.device, torch_seed):
             for phase in plan.phases:
                 last = recipe.reset_optimizer and phase is plan.phases[-1]
-                state = fit.run_phase(phase, state, last=last)
+                state = training.run_phase(phase, state, last=last)
     finally:  # the next model may be scored with this network, without dropout
         network.set_trainable(())
     vector = network.to_vector()
-    fit.check_finite(bool(np.isfinite(vector[_covering_slice(network.layout, trained)]).all()))
+    training.check_finite(bool(np.isfinite(vector[_covering_slice(network.layout, trained)]).all()))
     return TrainingResult(
         vector,
-        fit.loss / max(fit.samples, 1),
-        fit.samples,
-        fit.steps,
+        training.loss / max(training.samples, 1),
+        training.samples,
+        training.steps,
         tuple(name for name in network.layout.names if name in trained),
         None if recipe.reset_optimizer else state,
     )
@@ -246,7 +246,7 @@ class BatchOrder:
 
     objective: Objective
     recipe: Recipe
-    key: FitKey
+    key: TrainingKey
     steps: int = 0
     epochs: int = 0
 
@@ -264,7 +264,7 @@ class BatchOrder:
 
 
 @dataclass
-class _Fit:
+class _Training:
     """What all phases of one fit have in common, and its running totals.
 
     Attributes:
@@ -283,7 +283,7 @@ class _Fit:
     objective: Objective
     recipe: Recipe
     transfer: Transfer
-    key: FitKey
+    key: TrainingKey
     anchor: Mapping[str, Tensor]
     distillation: DistillationLoss | None
     loss: float = 0.0
@@ -339,14 +339,14 @@ class _Fit:
         return {} if last else optimizer.collect_state()
 
     def check_finite(self, finite: bool) -> None:
-        """Raise FitDiverged unless `finite`."""
+        """Raise TrainingDiverged unless `finite`."""
         if not finite:
             (_, twin, round), rate = self.key, self.recipe.lr
             problem = (
-                f"{twin}, round {round}: the fit diverged (loss or weights are not finite) at"
+                f"{twin}, round {round}: training diverged (loss or weights are not finite) at"
                 f" learning rate {rate:g}"
             )
-            raise FitDiverged(
+            raise TrainingDiverged(
                 codes.TRAINING_DIVERGED, problem, fix=f"lower it, for example to {rate / 10:g}"
             )
 

@@ -214,7 +214,8 @@ class DFedPGP(FedRep):
     Attributes:
         head_epochs: epochs for the head, with the body frozen
         body_epochs: epochs for the body, with the head frozen
-        head_lr_factor: learning rate of the head as a multiple of the body's, which is `fit.lr`
+        head_lr_factor: learning rate of the head as a multiple of the body's, which is
+            `training.lr`
     """
 
     body_epochs: Annotated[int, Interval(ge=1, le=10_000)] = 5

@@ -25,7 +25,7 @@ from p2pftl.params import (
     merge_ranges,
     scatter_ranges,
 )
-from p2pftl.protocol.event_queue import Message
+from p2pftl.protocol.event_queue import Envelope
 from p2pftl.protocol.interfaces import (
     AggregatorState,
     DecodedPayload,
@@ -33,11 +33,11 @@ from p2pftl.protocol.interfaces import (
     SharedModel,
     WeightedUpdate,
 )
-from p2pftl.protocol.messaging import RoundState, StartedFit
+from p2pftl.protocol.messaging import RoundState, StartedTraining
 from p2pftl.protocol.secure_aggregation.pairwise import View, ViewMember
 from p2pftl.protocol.secure_state import Offer, PendingSum
-from p2pftl.protocol.transport.mailbox import ReceivedUpdate, SeenFrames
-from p2pftl.protocol.transport.messages import FrameHeader
+from p2pftl.protocol.transport.mailbox import ReceivedUpdate, SeenMessages
+from p2pftl.protocol.transport.messages import MessageHeader
 from p2pftl.state_codec import join_pieces, pack_state, unpack_state
 
 EMPTY_VECTOR: Vector = np.empty(0, np.float32)
@@ -135,7 +135,7 @@ class TwinState:
         incarnations: highest known incarnation of each peer
         device_link: see `DeviceLink.save_state`, None without a device and arriving studies
         best_model: the best model so far, None if there is none
-        private_steps: steps of DP-SGD spent, see `PrivacyLedger`
+        private_steps: steps of DP-SGD spent, see `PrivacyBudget`
     """
 
     incarnation: int
@@ -194,15 +194,15 @@ CHECKPOINT_TYPES = (
     CurrentData,
     DecodedPayload,
     DeviceStatus,
-    FrameHeader,
-    Message,
+    MessageHeader,
+    Envelope,
     Offer,
     PendingSum,
     ReceivedUpdate,
     RoundState,
-    SeenFrames,
+    SeenMessages,
     SharedModel,
-    StartedFit,
+    StartedTraining,
     TwinState,
     View,
     ViewMember,

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import events
-from p2pftl.learning.interfaces import CurrentData, FitDiverged, Task
+from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
 from p2pftl.protocol.cloud_interfaces import (
     CheckingCoordinator,
@@ -25,17 +25,17 @@ from p2pftl.protocol.cloud_interfaces import (
 )
 from p2pftl.protocol.cloud_state import CloudState
 from p2pftl.protocol.endpoint import Endpoint
-from p2pftl.protocol.event_queue import EventQueue, Message, QueueEventKind, StepResult
-from p2pftl.protocol.filtering import screen_uploads
+from p2pftl.protocol.event_queue import Envelope, EventQueue, QueueEventKind, StepResult
+from p2pftl.protocol.filtering import filter_uploads
 from p2pftl.protocol.interfaces import DeviceStatus
 from p2pftl.protocol.merging import drop_overflows
 from p2pftl.protocol.message_checks import find_round_limit
-from p2pftl.protocol.messaging import number_frame
+from p2pftl.protocol.messaging import number_message
 from p2pftl.protocol.security.keys import ParticipantKeys
 from p2pftl.protocol.security.update_filter import discount_refused
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import Mailbox, ReceivedUpdate
-from p2pftl.protocol.transport.messages import FrameHeader, hash_payload
+from p2pftl.protocol.transport.messages import MessageHeader, hash_payload
 from p2pftl.world.topology import CLOUD
 from p2pftl.world.world import World
 
@@ -85,7 +85,7 @@ class Cloud:
         self.task = task
         self.initial = initial
         self.event_queue = EventQueue()
-        self.mailbox = Mailbox(settings.frame_expectation(CLOUD, layout))
+        self.mailbox = Mailbox(settings.message_expectation(CLOUD, layout))
         self.uploads: dict[str, ReceivedUpdate] = {}
         # Round of each twin's newest upload; lost with the process, as the mailbox is.
         self.latest_rounds: dict[str, int] = {}
@@ -98,7 +98,7 @@ class Cloud:
         self.completed = 0
         self.seq = 0
         self._events: list[events.Event] = []
-        self._messages: list[Message] = []
+        self._envelopes: list[Envelope] = []
 
     def begin(self, at: float = 0.0) -> StepResult:
         if self.incarnation > 1:
@@ -107,14 +107,14 @@ class Cloud:
             )
         return self._build_step_result(round_done=True)
 
-    def post(self, message: Message) -> None:
-        self.event_queue.push_message(message)
+    def post(self, envelope: Envelope) -> None:
+        self.event_queue.push_envelope(envelope)
 
     def advance(self, until: float) -> StepResult:
         completed = self.completed
         while self.event_queue.next_time() < until and self.completed == completed:
             t, kind, content = self.event_queue.pop()
-            if kind is QueueEventKind.FRAME:
+            if kind is QueueEventKind.MESSAGE:
                 self._receive(t, content)
                 continue
             up_again = self.world.next_up_time(CLOUD, t)
@@ -156,9 +156,9 @@ class Cloud:
         self.event_queue.restore_state(saved["event_queue"])
         return self._build_step_result(round_done=False)
 
-    def _receive(self, t: float, message: Message) -> None:
+    def _receive(self, t: float, envelope: Envelope) -> None:
         event, update = self.endpoint.receive(
-            self.mailbox, message, t, self._check_upload, self.completed
+            self.mailbox, envelope, t, self._check_upload, self.completed
         )
         self._events.append(event)
         if update is None:
@@ -185,8 +185,8 @@ class Cloud:
             if not update.header.withheld
         }
         offered = len(uploads)
-        if self.settings.screen:
-            uploads = self._screen_uploads(t, uploads)
+        if self.settings.update_filter:
+            uploads = self._filter_uploads(t, uploads)
         if not uploads:
             self.uploads = {}
             return
@@ -202,9 +202,11 @@ class Cloud:
         coordinator = discount_refused(self.coordinator, offered - len(uploads))
         try:
             reply = coordinator.aggregate(uploads, self.layout, self.memory)
-        except FitDiverged as error:  # one twin's values can cause it, and must not end the run
+        except (
+            TrainingDiverged
+        ) as error:  # one twin's values can cause it, and must not end the run
             self._events.append(
-                events.FitRejected(t=t, twin=CLOUD, round=round, reason=error.problem)
+                events.TrainingRejected(t=t, twin=CLOUD, round=round, reason=error.problem)
             )
             reply = CoordinatorReply({}, self.memory)
         if reply.models:
@@ -224,10 +226,10 @@ class Cloud:
         self.uploads = {}
         self.completed += 1
 
-    def _screen_uploads(self, t: float, uploads: Mapping[str, Upload]) -> dict[str, Upload]:
+    def _filter_uploads(self, t: float, uploads: Mapping[str, Upload]) -> dict[str, Upload]:
         """Return the plausible uploads, and add an event for each other one."""
         clusters = getattr(self.coordinator, "forms_clusters", False)
-        refused = screen_uploads(uploads, self.settings, self.layout, self.initial, clusters)
+        refused = filter_uploads(uploads, self.settings, self.layout, self.initial, clusters)
         for name, reason in sorted(refused.items()):
             number = self.uploads[name].header.round
             self._events.append(
@@ -302,7 +304,7 @@ class Cloud:
     ) -> None:
         self.seq += 1
         upload = self.uploads[receiver]
-        header = FrameHeader(
+        header = MessageHeader(
             run=self.settings.run,
             kind="answer",
             sender=CLOUD,
@@ -320,30 +322,30 @@ class Cloud:
             closes=0.0,
             last_merged=median_low(self.latest_rounds.values()),
             sent_at=float(t),
-            reply_to=number_frame(upload.header.incarnation, upload.header.seq),
+            reply_to=number_message(upload.header.incarnation, upload.header.seq),
             device_status=DeviceStatus(),
             sha256=hash_payload(payload),
             model=model,
             models=models,
         )
-        event, message = self.endpoint.send(header, payload)
+        event, envelope = self.endpoint.send(header, payload)
         self._events.append(event)
-        if message is not None:
-            self._messages.append(message)
+        if envelope is not None:
+            self._envelopes.append(envelope)
 
     def _build_step_result(self, *, round_done: bool) -> StepResult:
         upcoming = self.event_queue.next_time()
         step = StepResult(
             name=CLOUD,
             events=tuple(self._events),
-            messages=tuple(self._messages),
+            envelopes=tuple(self._envelopes),
             next_event_at=upcoming,
             earliest_send=upcoming,
             reaction_time=0.0,
             round_done=round_done,
             done=False,
         )
-        self._events, self._messages = [], []
+        self._events, self._envelopes = [], []
         return step
 
 

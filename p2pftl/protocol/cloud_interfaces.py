@@ -89,7 +89,7 @@ class CheckingCoordinator(Protocol):
         """Check an upload when it arrives; one that is refused does not reach `aggregate`.
 
         Raises:
-            FrameError: the coordinator cannot merge it
+            MessageError: the coordinator cannot merge it
         """
         ...
 

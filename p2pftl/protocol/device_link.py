@@ -1,8 +1,8 @@
 """Link between a twin and its scanner: how the state of the device influences the learning.
 
     events = device_link.advance(t, round)
-    task.fit(vector, round, device_link.current_data(), memory)
-    status = device_link.device_status          # what the twin's frames tell its peers
+    task.train_locally(vector, round, device_link.current_data(), memory)
+    status = device_link.device_status          # what the twin's messages tell its peers
     withheld = bool(device_link.withholding_reason)
 
 Device days and arriving studies are simulated in the order of their times, a device day first.

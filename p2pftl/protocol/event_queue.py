@@ -19,11 +19,11 @@ from p2pftl.world.world import World
 class QueueEventKind(IntEnum):
     """Kinds of queued events, in the order in which events of one instant are processed.
 
-    A frame that arrives exactly at a deadline is in time, so FRAME comes before DEADLINE.
+    A message that arrives exactly at a deadline is in time, so MESSAGE comes before DEADLINE.
     """
 
-    FRAME = 0
-    FITTED = 1
+    MESSAGE = 0
+    TRAINED = 1
     DEADLINE = 2
     ROUND_START = 3
 
@@ -51,25 +51,25 @@ def _return_none() -> None:
 
 
 @dataclass(frozen=True)
-class Message:
-    """A frame on its way to its receiver.
+class Envelope:
+    """A message on its way to its receiver.
 
     Attributes:
         sender: name of the participant at the other end of the link, whatever the header says
         receiver: name of the receiver
         arrival_times: virtual arrival times, one per copy, ascending
-        frame_number: order among frames of one sender that arrive at the same instant
-        head: prefix and header of the frame
+        message_number: order among messages of one sender that arrive at the same instant
+        head: prefix and header of the message
         payload: encoded values; None in the conductor, which needs only the times
         cached_hash: hash of the payload from this process, so that receivers in the same process
             need not compute it again
-        signature: see `Frame`
+        signature: see `Message`
     """
 
     sender: str
     receiver: str
     arrival_times: tuple[float, ...]
-    frame_number: int
+    message_number: int
     head: bytes
     payload: npt.NDArray[np.uint8] | None
     cached_hash: CachedPayloadHash | None = field(default=None, compare=False, repr=False)
@@ -85,9 +85,9 @@ class Message:
         return self.cached_hash.digest
 
     @property
-    def message_id(self) -> tuple[str, int]:
-        """Identifier of the frame, unique in the run."""
-        return self.sender, self.frame_number
+    def envelope_id(self) -> tuple[str, int]:
+        """Identifier of the message, unique in the run."""
+        return self.sender, self.message_number
 
 
 @dataclass(frozen=True)
@@ -97,18 +97,18 @@ class StepResult:
     Attributes:
         name: name of the participant
         events: events of this step, for the log of the run
-        messages: frames to deliver
+        messages: messages to deliver
         next_event_at: time of its next event, inf if there is none
-        earliest_send: earliest time at which it can send again if it receives no more frames
-        reaction_time: shortest time from receiving a frame to sending one, inf if a received frame
-            cannot make it send earlier
+        earliest_send: earliest time at which it can send again if it receives no more messages
+        reaction_time: shortest time from receiving a message to sending one, inf if a received
+            message cannot make it send earlier
         round_done: whether a round was completed, so that its state should be saved
         done: whether it has finished and will never send again
     """
 
     name: str
     events: tuple[Event, ...]
-    messages: tuple[Message, ...]
+    envelopes: tuple[Envelope, ...]
     next_event_at: float
     earliest_send: float
     reaction_time: float
@@ -129,8 +129,8 @@ class Participant(Protocol):
         """Queue the first event, at virtual time `at`."""
         ...
 
-    def post(self, message: Message) -> None:
-        """Queue a frame at each of its arrival times."""
+    def post(self, envelope: Envelope) -> None:
+        """Queue a message at each of its arrival times."""
         ...
 
     def advance(self, until: float) -> StepResult:
@@ -190,22 +190,22 @@ class EventQueue:
             t: virtual time, s
             kind: kind of the event
             content: what `pop` returns with it, such as a message or a round number
-            source: name of the sender, for frames
+            source: name of the sender, for messages
             order: order among events of one instant, kind and source; by default that of adding
         """
         self.added += 1
         key = (t, kind, source, self.added if order is None else order)
         heapq.heappush(self.entries, _QueueEntry(key, content))
 
-    def push_message(self, message: Message) -> None:
-        """Add a frame at each of its arrival times."""
-        for arrival in message.arrival_times:
+    def push_envelope(self, envelope: Envelope) -> None:
+        """Add a message at each of its arrival times."""
+        for arrival in envelope.arrival_times:
             self.push(
                 arrival,
-                QueueEventKind.FRAME,
-                message,
-                source=message.sender,
-                order=message.frame_number,
+                QueueEventKind.MESSAGE,
+                envelope,
+                source=envelope.sender,
+                order=envelope.message_number,
             )
 
     def next_time(self) -> float:
@@ -242,7 +242,7 @@ class EventQueue:
 
 
 def _drop_cached_hash(content: Any) -> Any:
-    return replace(content, cached_hash=None) if isinstance(content, Message) else content
+    return replace(content, cached_hash=None) if isinstance(content, Envelope) else content
 
 
 @dataclass(frozen=True)

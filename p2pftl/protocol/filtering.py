@@ -13,16 +13,16 @@ from p2pftl.protocol.merging import align_update
 from p2pftl.protocol.security.update_filter import (
     INVERTED,
     TOO_MANY_SAMPLES,
+    filter_models,
     is_part_inverted,
-    screen_models,
 )
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate, keep_latest_updates
 
 
-def screen_updates(
+def filter_anomalous_updates(
     updates: Sequence[WeightedUpdate],
-    frames: Sequence[ReceivedUpdate],
+    messages: Sequence[ReceivedUpdate],
     settings: ProtocolSettings,
     layout: ParameterLayout,
     ranges: Ranges,
@@ -33,7 +33,7 @@ def screen_updates(
 
     Args:
         updates: updates that the twin is about to merge
-        frames: what they were made from
+        messages: what they were made from
         settings: protocol settings of the run
         layout: parameter layout of the whole model
         ranges: the n elements that the twin shares
@@ -41,24 +41,24 @@ def screen_updates(
         initial: values that all twins started from, [n]
     """
     models = [update.model.vector for update in updates]
-    reasons = screen_models(models, layout, ranges, own=own, initial=initial)
+    reasons = filter_models(models, layout, ranges, own=own, initial=initial)
     partial = {
-        frame.header.sender: frame
-        for frame in keep_latest_updates(frames)
-        if frame.payload.positions is not None
+        message.header.sender: message
+        for message in keep_latest_updates(messages)
+        if message.payload.positions is not None
     }
     for index, update in enumerate(updates):
         if not settings.can_have_samples(update.sender, update.samples):
             reasons[index] = TOO_MANY_SAMPLES
-        elif frame := partial.get(update.sender):
+        elif message := partial.get(update.sender):
             gaps = np.full(layout.size, np.nan, np.float32)
-            part = align_update(frame, ranges, gather_ranges(gaps, ranges), gaps)
+            part = align_update(message, ranges, gather_ranges(gaps, ranges), gaps)
             if is_part_inverted(part, layout, ranges, own, initial):
                 reasons[index] = INVERTED
     return reasons
 
 
-def screen_uploads(
+def filter_uploads(
     uploads: Mapping[str, Upload],
     settings: ProtocolSettings,
     layout: ParameterLayout,
@@ -68,7 +68,7 @@ def screen_uploads(
     """Return why the cloud refuses uploads, by twin.
 
     Each is compared with the uploads of the same elements, and with those of the most usual
-    elements: else a liar could escape the comparison by leaving one element out.
+    elements: else an attacker could escape the comparison by leaving one element out.
 
     Args:
         uploads: uploads by twin
@@ -80,7 +80,7 @@ def screen_uploads(
 
     def find_reasons(models: Mapping[str, Vector], ranges: Ranges) -> dict[str, str]:
         start = None if initial is None else gather_ranges(initial, ranges)
-        reasons = screen_models(
+        reasons = filter_models(
             list(models.values()), layout, ranges, initial=start, may_disagree=may_disagree
         )
         return {name: reason for name, reason in zip(models, reasons, strict=True) if reason}

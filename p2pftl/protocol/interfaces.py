@@ -89,8 +89,8 @@ class Aggregator(Protocol):
 
         Args:
             own: the twin's shared parameters
-            fanout: frames that are sent
-            failed: how many of these frames are known to be lost
+            fanout: messages that are sent
+            failed: how many of these messages are known to be lost
         """
         return own, own
 
@@ -199,7 +199,7 @@ class Codec(Protocol):
         """Return the values in a payload that encodes a vector of `size` elements.
 
         Raises:
-            FrameError: E414 if the payload does not fit the codec or the size
+            MessageError: E414 if the payload does not fit the codec or the size
         """
         ...
 
@@ -208,10 +208,10 @@ class Pace(Protocol):
     """Decides when a round closes and how much a late update counts.
 
     Attributes:
-        lockstep: True if all twins are in the same round and an edge counts only when the frames of
-            both ends arrive in time
+        lockstep: True if all twins are in the same round and an edge counts only when the messages
+            of both ends arrive in time
         catch_up: whether a twin gives the weight of missing partners to those it heard, and merges
-            the frames of partners that closed the round without it; only for lockstep
+            the messages of partners that closed the round without it; only for lockstep
     """
 
     lockstep: ClassVar[bool]
@@ -223,8 +223,8 @@ class Pace(Protocol):
         """Return the virtual time at which a round merges.
 
         Args:
-            sent_at: virtual time at which the round sent its frames
-            all_received: whether the frames of all partners have arrived
+            sent_at: virtual time at which the round sent its messages
+            all_received: whether the messages of all partners have arrived
         """
         ...
 

@@ -152,13 +152,13 @@ def build_exchanged_event(
         merged: values of the shared elements after the merge
     """
     after = None if trial.own_score is None else trial.measure_score(merged)
-    ledger = trial.finish_ledger(weights)
+    decisions = trial.finish_decisions(weights)
     return ExchangeMeasured(
         t=t,
         twin=name,
         round=round,
         metric=trial.gate.metric,
-        ledger=ledger,
+        decisions=decisions,
         before=trial.own_score,
         after=after,
     )
@@ -182,7 +182,7 @@ def build_merged_event(
         weights: weight of each merged sender
         answer: the cloud's model that replaced the shared elements, None without one
         updates: merged updates of peers
-        left_out: peers whose frame arrived but was not merged; they do not count as missing
+        left_out: peers whose message arrived but was not merged; they do not count as missing
     """
     if answer:
         ages = [t - answer.header.sent_at]
@@ -197,7 +197,7 @@ def build_merged_event(
 
 
 def drop_overflows(scores: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the scores with None for those that are not finite, as a liar's values make them."""
+    """Return the scores with None for those that are not finite, as can happen under attack."""
     return {
         key: None if isinstance(value, float) and not math.isfinite(value) else value
         for key, value in scores.items()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
-from p2pftl.protocol.transport.messages import FrameHeader
+from p2pftl.protocol.transport.messages import MessageHeader
 from p2pftl.protocol.transport.round_proofs import RoundProofs
 from p2pftl.world.topology import CLOUD, Topology
 
@@ -23,46 +23,46 @@ def check_claims(
         proofs: how far the twins have come, as far as the receiver knows
 
     Raises:
-        FrameError: E421 a kind that the sender may not send, E422 not a neighbour, E423 a round
+        MessageError: E421 a kind that the sender may not send, E422 not a neighbour, E423 a round
             that cannot be, E425 times, a degree or a model number that cannot be
     """
     header = update.header
     _check_role(header)
     if header.sent_at > update.arrived_at:
-        raise FrameError(codes.IMPLAUSIBLE_HEADER, "sent after it arrived")
+        raise MessageError(codes.IMPLAUSIBLE_HEADER, "sent after it arrived")
     if header.kind == "answer":
         if not 0 <= header.model < header.models:
-            raise FrameError(codes.IMPLAUSIBLE_HEADER, "a model that is not among those offered")
+            raise MessageError(codes.IMPLAUSIBLE_HEADER, "a model that is not among those offered")
         if settings.pace.lockstep and header.last_merged > proofs.highest:
-            raise FrameError(
+            raise MessageError(
                 codes.INVALID_ROUND, "the cloud names a round that no twin has reached"
             )
         return
     if header.closes < header.sent_at or header.degree >= len(settings.everyone):
-        raise FrameError(codes.IMPLAUSIBLE_HEADER, "an impossible deadline or number of partners")
+        raise MessageError(codes.IMPLAUSIBLE_HEADER, "an impossible deadline or number of partners")
     if header.round >= settings.rounds:
         # Only the cloud knows this for sure: a twin may have been told to stop early.
         if header.kind == "upload":
-            raise FrameError(codes.INVALID_ROUND, "a round after the last one")
+            raise MessageError(codes.INVALID_ROUND, "a round after the last one")
     elif header.kind == "update" and header.sender not in topology.in_neighbours(
         header.receiver, header.round
     ):
-        raise FrameError(codes.NOT_A_NEIGHBOUR, "its sender is not a neighbour in that round")
+        raise MessageError(codes.NOT_A_NEIGHBOUR, "its sender is not a neighbour in that round")
 
 
-def _check_role(header: FrameHeader) -> None:
+def _check_role(header: MessageHeader) -> None:
     if (header.kind == "answer") != (header.sender == CLOUD):
-        raise FrameError(
+        raise MessageError(
             codes.FORBIDDEN_MESSAGE_KIND, "only the cloud answers, and it does nothing else"
         )
     if (header.kind == "upload") != (header.receiver == CLOUD):
-        raise FrameError(
+        raise MessageError(
             codes.FORBIDDEN_MESSAGE_KIND, "uploads are for the cloud, and nothing else is"
         )
 
 
 def find_round_limit(proofs: RoundProofs, twins: int, number: int, *, in_step: bool) -> int:
-    """Return the latest round that a twin may join: `proofs.witnesses` liars cannot raise it.
+    """Return the latest round that a twin may join: `proofs.witnesses` attackers cannot raise it.
 
     It is the confirmed round. An honest sender may be one round ahead of its witnesses; that is
     believed only by a twin that has another reason to think that it is behind.

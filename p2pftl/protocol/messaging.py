@@ -1,4 +1,4 @@
-"""The frames of a round: whom a twin sends to, what it waits for, and how it weights it."""
+"""The messages of a round: whom a twin sends to, what it waits for, and how it weights it."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.learning.interfaces import CurrentData, Teacher
 from p2pftl.params import Ranges, Vector, scatter_ranges
 from p2pftl.protocol.interfaces import DeviceStatus, EdgeEnd, SharedModel, WeightedUpdate
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate, keep_latest_updates
-from p2pftl.protocol.transport.messages import MAX_HEADER_NUMBER, FrameHeader, hash_payload
+from p2pftl.protocol.transport.messages import MAX_HEADER_NUMBER, MessageHeader, hash_payload
 from p2pftl.world.topology import Topology
 
 
@@ -28,19 +28,20 @@ class RoundState:
         number: number of the round
         degree: number of peers that the twin sends to
         directed: whether the edges of the round are directed
-        sent: whether the fit has ended and the frames are sent
-        expected_senders: peers whose frames the twin waits for
-        arrival_times: arrival time of the twin's own frame at each receiver
-        closes: deadline for frames of peers
+        sent: whether the fit has ended and the messages are sent
+        expected_senders: peers whose messages the twin waits for
+        arrival_times: arrival time of the twin's own message at each receiver
+        closes: deadline for messages of peers
         cloud_deadline: deadline for the cloud's answer, -inf without an upload
-        upload_number: frame number of the upload, see `number_frame`
+        upload_number: message number of the upload, see `number_message`
         cloud_answers: received models of the cloud by their number
-        bytes_sent: size of all frames sent in this round
+        bytes_sent: size of all messages sent in this round
         training_samples: number of training samples
-        device_status: status of the device that this round's frames carry
+        device_status: status of the device that this round's messages carry
         withheld: whether the twin holds its update back, and merges none
         receives_only: whether the twin sends no update but merges those it receives
-        late: whether the partners went on without the twin, so that it merges their frames one way
+        late: whether the partners went on without the twin, so that it merges their messages one
+            way
     """
 
     number: int
@@ -62,7 +63,7 @@ class RoundState:
 
     @property
     def sends_nothing(self) -> bool:
-        """Whether the frames of this round are empty."""
+        """Whether the messages of this round are empty."""
         return self.withheld or self.receives_only
 
     @property
@@ -74,7 +75,7 @@ class RoundState:
 
 
 @dataclass(frozen=True)
-class StartedFit:
+class StartedTraining:
     """A fit that has started in virtual time.
 
     Attributes:
@@ -90,8 +91,8 @@ class StartedFit:
     shared_ranges: Ranges
 
 
-def number_frame(incarnation: int, seq: int) -> int:
-    """Return a frame number that is unique for its sender, also after a restart."""
+def number_message(incarnation: int, seq: int) -> int:
+    """Return a message number that is unique for its sender, also after a restart."""
     return incarnation << 40 | seq
 
 
@@ -100,7 +101,7 @@ def find_round_partners(
 ) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
     """Find the partners of a twin in one round.
 
-    In lockstep, an edge that either end chose carries frames both ways. Each end can compute the
+    In lockstep, an edge that either end chose carries messages both ways. Each end can compute the
     choice of the other, because the draws depend only on seed, round and name. Without lockstep a
     chosen peer does not answer in the same round, so edges are undirected only if the twin sends to
     all its neighbours.
@@ -129,7 +130,7 @@ def find_round_partners(
     return partners, partners, False
 
 
-def draft_frame_header(
+def draft_message_header(
     kind: str,
     t: float,
     current: RoundState,
@@ -139,10 +140,10 @@ def draft_frame_header(
     payload: npt.NDArray[np.uint8],
     age: float,
     mass: float,
-) -> FrameHeader:
-    """Return the header that all frames of one round have in common.
+) -> MessageHeader:
+    """Return the header that all messages of one round have in common.
 
-    The caller fills in sender, incarnation, receiver and seq. An empty frame has no ranges.
+    The caller fills in sender, incarnation, receiver and seq. An empty message has no ranges.
 
     Args:
         kind: "update" for peers, "upload" for the cloud
@@ -158,7 +159,7 @@ def draft_frame_header(
     device_status = current.device_status
     if current.sends_nothing:
         device_status = replace(device_status, quality=0.0)
-    return FrameHeader(
+    return MessageHeader(
         run=settings.run,
         kind=kind,
         sender="",
@@ -170,7 +171,7 @@ def draft_frame_header(
         layout=layout,
         ranges=() if current.sends_nothing else ranges,
         samples=max(1, current.training_samples),
-        # A liar can raise both to the limit; beyond it, this twin would be refused.
+        # An attacker can raise both to the limit; beyond it, this twin would be refused.
         age=min(float(age), MAX_HEADER_NUMBER),
         mass=min(float(mass), MAX_HEADER_NUMBER),
         degree=current.degree,
@@ -220,7 +221,7 @@ def check_in_time(
         retired: whether the receiver has ended its last round
 
     Raises:
-        FrameError: E409 if it is too late
+        MessageError: E409 if it is too late
     """
     header = update.header
     if header.kind == "answer":
@@ -229,24 +230,24 @@ def check_in_time(
             or current.upload_number != header.reply_to
             or update.arrived_at > current.cloud_deadline
         ):
-            raise FrameError(codes.LATE_MESSAGE, "the cloud's answer came too late")
+            raise MessageError(codes.LATE_MESSAGE, "the cloud's answer came too late")
         return
     if retired or header.round >= settings.rounds:
-        raise FrameError(codes.LATE_MESSAGE, "no round left to merge it in")
+        raise MessageError(codes.LATE_MESSAGE, "no round left to merge it in")
     if (
         settings.pace.lockstep
         and not settings.aggregator.requires_every_update
         and header.round < completed
     ):
-        raise FrameError(codes.LATE_MESSAGE, "its round is over")
+        raise MessageError(codes.LATE_MESSAGE, "its round is over")
 
 
 def find_settled_peers(waiting: Iterable[ReceivedUpdate], number: int) -> set[str]:
     """Return the peers that need not be waited for in round `number`.
 
-    These are the peers whose frame of this round arrived, and those that are in a later round and
-    did not merge our frame. A peer in a later round that did merge our frame is still waited for:
-    its frame was overtaken on the way, and the peer counts the edge as active.
+    These are the peers whose message of this round arrived, and those that are in a later round and
+    did not merge our message. A peer in a later round that did merge our message is still waited
+    for: its message was overtaken on the way, and the peer counts the edge as active.
     """
     headers = [update.header for update in waiting]
     return {
@@ -280,7 +281,7 @@ def weight_updates(
 ) -> tuple[list[WeightedUpdate], set[str]]:
     """Compute the weight of each received update.
 
-    Both ends of an edge use the device status that the frames of the round carry, so they compute
+    Both ends of an edge use the device status that the messages of the round carry, so they compute
     the same weight.
 
     Args:
@@ -365,8 +366,8 @@ def find_missed_round(
 ) -> int | None:
     """Return the round that a twin joins if none of its partners waited for it, else None.
 
-    It was away, or is slow, so that they had closed its round when its frames arrived. The round is
-    the newest that it has heard of, up to `limit`.
+    It was away, or is slow, so that they had closed its round when its messages arrived. The round
+    is the newest that it has heard of, up to `limit`.
     """
     waiting = [update for update in waiting if current.number <= update.header.round <= limit]
     if not current.expected_senders or any(is_edge_active(update, current) for update in waiting):
@@ -383,7 +384,7 @@ def find_missed_round(
 
 
 def is_edge_active(update: ReceivedUpdate, current: RoundState) -> bool:
-    """Return whether both frames of an edge arrived before the deadline of their receiver.
+    """Return whether both messages of an edge arrived before the deadline of their receiver.
 
     Both ends come to the same result, so the mixing matrix W stays symmetric.
     """

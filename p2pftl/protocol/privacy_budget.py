@@ -10,7 +10,7 @@ from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import CheckpointError
 from p2pftl.events import PrivacySpent
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState
 from p2pftl.learning.privacy.accounting import round_up
 from p2pftl.learning.privacy.settings import GaussianMechanism, count_steps
 from p2pftl.params import Vector
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class PrivacyLedger:
+class PrivacyBudget:
     """Lets a twin train by DP-SGD as long as its budget lasts.
 
     Attributes:
@@ -63,13 +63,14 @@ class PrivacyLedger:
         """
         self.steps = max(self.steps, steps + crashes * self.steps_per_crash)
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult | None:
-        """Train as `Task.fit` does; None if the budget is too small for that. Call `charge` next.
+    ) -> LocalTrainingResult | None:
+        """Train as `Task.train_locally` does; None if the budget is too small for that. Call
+        `charge` next.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
             ScenarioError: E167
         """
         task = self.task
@@ -77,7 +78,9 @@ class PrivacyLedger:
         self._unpaid = steps if self.mechanism.allows_steps(self.steps + steps) else 0
         if not self._unpaid:
             return None
-        return task.fit_privately(vector, round, data, optimizer_state, self.mechanism, self.steps)
+        return task.train_privately(
+            vector, round, data, optimizer_state, self.mechanism, self.steps
+        )
 
     def charge(self, t: float, round: int) -> list[PrivacySpent]:
         """Count the steps of the last fit, before its result is used; return its event, if any.

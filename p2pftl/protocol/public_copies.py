@@ -1,7 +1,7 @@
 """What two neighbours know of each other's models if a codec sends only the largest changes.
 
 CHOCO-SGD (Koloskova, Stich, Jaggi 2019, algorithm 2), with copies for each edge instead of each
-twin, so that partners may change and frames may be lost.
+twin, so that partners may change and messages may be lost.
 """
 
 from __future__ import annotations
@@ -45,18 +45,18 @@ class PublicCopies:
         Args:
             codec: the codec
             vector: shared parameters of the twin
-            receivers: names of the neighbours that get a frame
+            receivers: names of the neighbours that get a message
             initial: initial values of the shared parameters, which all twins know
         """
         groups: dict[bytes, list[str]] = {}
         for receiver in receivers:
             groups.setdefault(self.sent.get(receiver, initial).tobytes(), []).append(receiver)
-        frames = []
+        messages = []
         for known, names in groups.items():
             payload = codec.encode(vector, np.frombuffer(known, np.float32))
             self.payloads.update(dict.fromkeys(names, payload))
-            frames.append((payload, tuple(names)))
-        return frames
+            messages.append((payload, tuple(names)))
+        return messages
 
     def merge(
         self, codec: Codec, sender: str, update: DecodedPayload, own: Vector, initial: Vector,

@@ -8,14 +8,14 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.params import Vector
 from p2pftl.protocol.interfaces import WeightedUpdate
 from p2pftl.protocol.messaging import RoundState, weight_updates
-from p2pftl.protocol.secure_aggregation.pairwise import NONCE_BYTES, Masks, View, Words
+from p2pftl.protocol.secure_aggregation.pairwise import NONCE_BYTES, SecureAggregation, View, Words
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
-from p2pftl.protocol.transport.messages import FrameHeader
+from p2pftl.protocol.transport.messages import MessageHeader
 
 PRESENT_FORMAT = struct.Struct(f">{NONCE_BYTES}sd")  # nonce, virtual time of the announcement
 
@@ -25,7 +25,7 @@ class Offer:
     """The values of one round, which each receiver may have in one sum.
 
     Attributes:
-        header: header of the frame that announced them
+        header: header of the message that announced them
         vector: the values; empty once all receivers have them
         receivers: twins that may ask for them
         nonce: random bytes that all masks on these values depend on, so that other values never get
@@ -34,7 +34,7 @@ class Offer:
         delivered: receivers to which the answer is not known to be lost
     """
 
-    header: FrameHeader
+    header: MessageHeader
     vector: Vector
     receivers: tuple[str, ...]
     nonce: bytes = field(default_factory=lambda: os.urandom(NONCE_BYTES))
@@ -45,7 +45,9 @@ class Offer:
         """Return whether `receiver` may still choose a view."""
         return receiver in self.receivers and receiver not in self.views
 
-    def check_view(self, view: View, neighbours: Collection[str], masks: Masks) -> None:
+    def check_view(
+        self, view: View, neighbours: Collection[str], secure_aggregation: SecureAggregation
+    ) -> None:
         """Check that answering `view` gives nothing away.
 
         Args:
@@ -54,20 +56,20 @@ class Offer:
             masks: settings of the masks
 
         Raises:
-            FrameError: E430 if the sum would not hide these values, E431 if another view of the
+            MessageError: E430 if the sum would not hide these values, E431 if another view of the
                 receiver was answered, so that the difference of two sums might show them
         """
         if view.receiver not in self.receivers or view.ranges != self.header.ranges:
-            raise FrameError(codes.INVALID_SECURE_VIEW, "a view of values that were not offered")
+            raise MessageError(codes.INVALID_SECURE_VIEW, "a view of values that were not offered")
         if not {member.name for member in view.members} <= set(neighbours):
-            raise FrameError(
+            raise MessageError(
                 codes.INVALID_SECURE_VIEW,
                 "a view with twins that are not the receiver's neighbours",
             )
-        if problem := masks.find_problem([member.weight for member in view.members]):
-            raise FrameError(codes.INVALID_SECURE_VIEW, f"a view with {problem}")
+        if problem := secure_aggregation.find_problem([member.weight for member in view.members]):
+            raise MessageError(codes.INVALID_SECURE_VIEW, f"a view with {problem}")
         if self.views.get(view.receiver, view.digest) != view.digest:
-            raise FrameError(codes.SECOND_SECURE_VIEW, "a second view of the same values")
+            raise MessageError(codes.SECOND_SECURE_VIEW, "a second view of the same values")
 
 
 @dataclass
@@ -82,7 +84,7 @@ class PendingSum:
         view: the agreed sum, None during the roll calls
         total: sum of the masked values that have arrived
         silent: neighbours that have not answered the current request; none between two roll calls
-        first_request: frame number of the current request; answers to earlier ones are stale
+        first_request: message number of the current request; answers to earlier ones are stale
         tries: how often the current request was sent
         until: virtual time at which it is sent again, or ends
     """

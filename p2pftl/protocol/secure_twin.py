@@ -11,7 +11,7 @@ So dropouts are left out before any value is sent, and nothing has to be unmaske
 few neighbours are in time, all partners are called, and the sum takes their newest values.
 
 A sender gives the same values to a receiver in one view only. If a member fails after the view, the
-sum is given up: a smaller one would, together with the member's late frame, show its values.
+sum is given up: a smaller one would, together with the member's late message, show its values.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes, events
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.params import count_elements
 from p2pftl.protocol.checkpoint import EMPTY_VECTOR
 from p2pftl.protocol.event_queue import QueueEventKind, StepResult
@@ -33,17 +33,17 @@ from p2pftl.protocol.interfaces import Bytes, SharedModel, WeightedUpdate
 from p2pftl.protocol.merging import build_merged_event
 from p2pftl.protocol.messaging import (
     RoundState,
-    draft_frame_header,
+    draft_message_header,
     find_round_partners,
-    number_frame,
+    number_message,
 )
 from p2pftl.protocol.secure_aggregation.pairwise import (
     View,
     ViewMember,
     decode_sum,
     fits_fixed_point,
-    mask_values,
     pack_members,
+    pad_values,
     unpack_members,
 )
 from p2pftl.protocol.secure_state import (
@@ -54,7 +54,7 @@ from p2pftl.protocol.secure_state import (
     weight_announced,
 )
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
-from p2pftl.protocol.transport.messages import MASK_KINDS, FrameHeader, hash_payload
+from p2pftl.protocol.transport.messages import SECURE_KINDS, MessageHeader, hash_payload
 from p2pftl.protocol.transport.value_checks import clip_variances
 from p2pftl.protocol.twin import NO_PAYLOAD, Twin
 
@@ -62,18 +62,18 @@ KEPT_OFFERS = 3  # rounds; a receiver that is further behind finds only newer va
 MAX_LAG = 2  # rounds by which values may be older than the sum that they fill up
 ROLL_CALL_TRIES = 3
 LAST_ROUND_CALLS = 8  # no later sum makes up for the last one, and nobody waits for the twin
-SMALL_FRAME_BYTES = 2000
+SMALL_MESSAGE_BYTES = 2000
 TRIES_PER_DEADLINE = 4
 VIEW_TRIES = 2 * TRIES_PER_DEADLINE  # masked values are twice as large as plain ones
 
 
-class MaskedTwin(Twin):
+class SecureTwin(Twin):
     """A `Twin` for settings with masks. Its aggregator must be linear, and its pace in lockstep."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        assert self.settings.masks is not None
-        self.masks = self.settings.masks
+        assert self.settings.secure_aggregation is not None
+        self.secure_aggregation = self.settings.secure_aggregation
         self._deadline = self.settings.pace.closing_time(0.0, all_received=False)
         self.offers: list[Offer] = []  # the newest first
         self.pending_sum: PendingSum | None = None
@@ -86,10 +86,10 @@ class MaskedTwin(Twin):
 
     def save_checkpoint(self) -> dict[str, Any]:
         state = (self.offers, self.pending_sum, self.repeated_rounds)
-        return super().save_checkpoint() | {"masks": state}
+        return super().save_checkpoint() | {"secure_aggregation": state}
 
     def load_checkpoint(self, saved: Mapping[str, Any]) -> StepResult:
-        self.offers, self.pending_sum, self.repeated_rounds = saved["masks"]
+        self.offers, self.pending_sum, self.repeated_rounds = saved["secure_aggregation"]
         return super().load_checkpoint(saved)
 
     def _build_step_result(self, *, round_done: bool) -> StepResult:
@@ -99,17 +99,17 @@ class MaskedTwin(Twin):
 
     def _check_update(self, update: ReceivedUpdate) -> None:
         header, size = update.header, len(update.payload.raw)
-        sizes = {"present": PRESENT_FORMAT.size, "masked": 8 * count_elements(header.ranges) + 8}
+        sizes = {"present": PRESENT_FORMAT.size, "padded": 8 * count_elements(header.ranges) + 8}
         if header.kind == "view":
             self._read_view(update)
         elif size != sizes.get(header.kind, 0) and not header.withheld:
-            raise FrameError(
+            raise MessageError(
                 codes.INVALID_PAYLOAD, f"payload of {size} bytes does not fit its kind"
             )
-        elif header.kind not in MASK_KINDS:
+        elif header.kind not in SECURE_KINDS:
             super()._check_update(update)
         elif header.kind != "roll_call" and not self._is_awaited(header):
-            raise FrameError(codes.LATE_MESSAGE, "no sum waits for it")
+            raise MessageError(codes.LATE_MESSAGE, "no sum waits for it")
 
     def _use_update(self, t: float, update: ReceivedUpdate) -> None:
         match update.header.kind:
@@ -117,7 +117,7 @@ class MaskedTwin(Twin):
                 self._answer_roll_call(t, update.header)
             case "view":
                 self._answer_view(t, update)
-            case "present" | "masked":
+            case "present" | "padded":
                 self._take_answer(t, update)
             case _:
                 super()._use_update(t, update)
@@ -142,7 +142,7 @@ class MaskedTwin(Twin):
         self.offers = [Offer(header, shared.vector, receivers), *self.offers][:KEPT_OFFERS]
         return self._send_to_each(header, NO_PAYLOAD, receivers)
 
-    def _answer_roll_call(self, t: float, call: FrameHeader) -> None:
+    def _answer_roll_call(self, t: float, call: MessageHeader) -> None:
         """Name the values of the caller's round, else the newest, unless the caller had them."""
         offer = next((one for one in self.offers if one.header.round == call.round), None)
         offer = offer or next(iter(self.offers), None)
@@ -153,22 +153,24 @@ class MaskedTwin(Twin):
         # Never in the caller's round: this twin's signature would prove that it has reached it.
         absent = RoundState(max(0, self.completed - 1), 0, False, receives_only=True)
         layout = self.task.layout.digest
-        header = draft_frame_header(
+        header = draft_message_header(
             "present", t, absent, self.settings, layout, (), NO_PAYLOAD, 0, 0
         )
         self._reply(t, "present", call, header, NO_PAYLOAD)
 
     def _read_view(self, request: ReceivedUpdate) -> tuple[View, Offer]:
-        """Return the view that a frame asks for and its offer, or raise a FrameError."""
+        """Return the view that a message asks for and its offer, or raise a MessageError."""
         header = request.header
         members = unpack_members(request.payload.raw.tobytes(), self.settings.everyone)
         view = View(header.sender, header.round, header.ranges, members)
         nonces = {member.name: member.nonce for member in members}
         offer = next((one for one in self.offers if one.nonce == nonces.get(self.name)), None)
         if offer is None:
-            raise FrameError(codes.LATE_MESSAGE, "the values that it asks for are gone")
+            raise MessageError(codes.LATE_MESSAGE, "the values that it asks for are gone")
         offer.check_view(
-            view, self.world.topology.in_neighbours(view.receiver, view.round), self.masks
+            view,
+            self.world.topology.in_neighbours(view.receiver, view.round),
+            self.secure_aggregation,
         )
         return view, offer
 
@@ -177,14 +179,14 @@ class MaskedTwin(Twin):
         if view.receiver in offer.delivered:
             return
         offer.views[view.receiver] = view.digest
-        words = mask_values(offer.vector, view, self.keys).astype("<u8", copy=False)
-        if self._reply(t, "masked", request.header, offer.header, words.view(np.uint8)):
+        words = pad_values(offer.vector, view, self.keys).astype("<u8", copy=False)
+        if self._reply(t, "padded", request.header, offer.header, words.view(np.uint8)):
             offer.delivered.add(view.receiver)
         if offer.delivered == set(offer.receivers):
             offer.vector = EMPTY_VECTOR
 
     def _reply(
-        self, t: float, kind: str, request: FrameHeader, draft: FrameHeader, payload: Bytes
+        self, t: float, kind: str, request: MessageHeader, draft: MessageHeader, payload: Bytes
     ) -> bool:
         """Answer a request; return False if the answer is lost."""
         header = replace(
@@ -194,7 +196,7 @@ class MaskedTwin(Twin):
             incarnation=self.incarnation,
             sent_at=t,
             closes=t,
-            reply_to=number_frame(request.incarnation, request.seq),
+            reply_to=number_message(request.incarnation, request.seq),
             sha256=hash_payload(payload),
         )
         return bool(self._send_to_each(header, payload, (request.sender,)))
@@ -213,16 +215,16 @@ class MaskedTwin(Twin):
             self._end_round(t, pending, {})
             return
         _, weights = self._compute_weights(weight_announced(announced, current, self.settings, t))
-        if self.masks.find_problem(weights.values()):
+        if self.secure_aggregation.find_problem(weights.values()):
             self._call_all_partners(t, pending)
         else:
             self._start_request(t, pending, set(weights))
 
-    def _merge_if_ready(self, t: float, *, frame_arrived: bool = False) -> None:
+    def _merge_if_ready(self, t: float, *, message_arrived: bool = False) -> None:
         pending = self.pending_sum
         if pending is None:
-            super()._merge_if_ready(t, frame_arrived=frame_arrived)
-        elif frame_arrived or t < pending.until:
+            super()._merge_if_ready(t, message_arrived=message_arrived)
+        elif message_arrived or t < pending.until:
             return
         elif not pending.silent:
             self._call_all_partners(t, pending)
@@ -237,7 +239,7 @@ class MaskedTwin(Twin):
         number = self._get_current_round().number
         senders = find_round_partners(self.world.topology, self.settings, self.name, number)[1]
         pending.calls_to_all, pending.present = pending.calls_to_all + 1, {}
-        if len(senders) < self.masks.k:
+        if len(senders) < self.secure_aggregation.k:
             self._give_up_sum(t, pending, "too few neighbours")
         else:
             self._start_request(t, pending, set(senders))
@@ -245,7 +247,7 @@ class MaskedTwin(Twin):
     def _end_roll_call(self, t: float, pending: PendingSum) -> None:
         current = self._get_current_round()
         _, weights = self._compute_weights(pending.weight_members(current, self.settings, t))
-        problem = self.masks.find_problem(weights.values())
+        problem = self.secure_aggregation.find_problem(weights.values())
         is_last = not self.settings.has_exchange(current.number + 1)
         if problem and not pending.calls_to_all:
             self._call_all_partners(t, pending)
@@ -265,7 +267,7 @@ class MaskedTwin(Twin):
 
     def _start_request(self, t: float, pending: PendingSum, names: set[str]) -> None:
         pending.silent, pending.tries = names, 0
-        pending.first_request = number_frame(self.incarnation, self.seq + 1)
+        pending.first_request = number_message(self.incarnation, self.seq + 1)
         self._send_request(t, pending)
 
     def _send_request(self, t: float, pending: PendingSum) -> None:
@@ -278,7 +280,7 @@ class MaskedTwin(Twin):
             kind, payload = "view", np.frombuffer(members, np.uint8)
             wait = max(wait, self._deadline / TRIES_PER_DEADLINE)
         about, layout = RoundState(current.number, 0, False, closes=t), self.task.layout.digest
-        draft = draft_frame_header(
+        draft = draft_message_header(
             kind, t, about, self.settings, layout, self.shared_ranges, payload, 0.0, 1.0
         )
         self._send_to_each(
@@ -292,16 +294,16 @@ class MaskedTwin(Twin):
         self.event_queue.push(t, QueueEventKind.DEADLINE, self._get_current_round().number)
 
     def _estimate_round_trip(self, peer: str) -> float:
-        """Return the longest time for a small frame to `peer` and back if nothing is wrong, s."""
+        """Return the longest time for a small message to `peer` and back if nothing is wrong, s."""
         links = (self.world.link(self.name, peer), self.world.link(peer, self.name))
-        delays = (one.latency + one.jitter + SMALL_FRAME_BYTES / one.bandwidth for one in links)
+        delays = (one.latency + one.jitter + SMALL_MESSAGE_BYTES / one.bandwidth for one in links)
         return sum(delays) + 1e-3  # also on a link without any delay
 
-    def _is_awaited(self, answer: FrameHeader) -> bool:
+    def _is_awaited(self, answer: MessageHeader) -> bool:
         pending = self.pending_sum
         return (
             pending is not None
-            and answer.kind == ("masked" if pending.view else "present")
+            and answer.kind == ("padded" if pending.view else "present")
             and answer.sender in pending.silent
             and answer.reply_to >= pending.first_request
             and (pending.view is None or answer.ranges == self.shared_ranges)
@@ -326,7 +328,7 @@ class MaskedTwin(Twin):
         self, t: float, pending: PendingSum, total: npt.NDArray[np.float64] | None
     ) -> None:
         if total is None:
-            self._give_up_sum(t, pending, "masks did not cancel")
+            self._give_up_sum(t, pending, "pads did not cancel")
             return
         assert pending.view is not None
         current = self._get_current_round()
@@ -339,14 +341,16 @@ class MaskedTwin(Twin):
         self.shared_model = replace(merged, vector=vector)
         self.model = self.model.replace_ranges(self.shared_ranges, vector)
         self._add_event(
-            events.SumUnmasked(t=t, twin=self.name, round=current.number, members=len(weights))
+            events.SecureSumCompleted(
+                t=t, twin=self.name, round=current.number, members=len(weights)
+            )
         )
         self._end_round(t, pending, weights)
 
     def _give_up_sum(self, t: float, pending: PendingSum, reason: str) -> None:
         number, silent = self._get_current_round().number, tuple(sorted(pending.silent))
         self._add_event(
-            events.SumGivenUp(t=t, twin=self.name, round=number, reason=reason, silent=silent)
+            events.SecureSumAborted(t=t, twin=self.name, round=number, reason=reason, silent=silent)
         )
         self._end_round(t, pending, {})
 

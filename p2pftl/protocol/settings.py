@@ -10,8 +10,8 @@ from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.metrics import MetricSet
 from p2pftl.params import ParameterLayout
 from p2pftl.protocol.interfaces import Aggregator, Codec, Gate, Mixing, Pace, Partners
-from p2pftl.protocol.secure_aggregation.pairwise import Masked, Masks
-from p2pftl.protocol.transport.messages import MASK_KINDS, FrameExpectation
+from p2pftl.protocol.secure_aggregation.pairwise import PaddedCodec, SecureAggregation
+from p2pftl.protocol.transport.messages import SECURE_KINDS, MessageExpectation
 from p2pftl.strategies.codecs import Dense
 from p2pftl.strategies.pace import Synchronous
 from p2pftl.world.topology import CLOUD
@@ -38,7 +38,7 @@ class ProtocolSettings:
     """Protocol settings of a run, the same for all participants.
 
     Attributes:
-        run: identifier of the run, part of every frame
+        run: identifier of the run, part of every message
         seed: seed of the run
         rounds: number of rounds
         fine_tune: number of rounds at the end without exchange
@@ -51,14 +51,14 @@ class ProtocolSettings:
         cloud: timing of the exchange with the cloud, None without a cloud
         knowledge: distils from received models, None without distillation
         gate: measures the gain of each received update and may reject it, None without a gate
-        screen: whether implausible models are refused before a merge
+        update_filter: whether implausible models are refused before a merge
         evaluate: number of rounds from one evaluation of the models to the next
         seconds_per_sample: training time per sample for a twin of speed 1, virtual s
         save_predictions: whether to record the predictions for each test image after the last round
         metrics: metrics of the task
         keep_best: whether each twin keeps its best model besides the current one
-        seal: whether frames are encrypted
-        masks: pairwise masks on all values that twins send, None without
+        encrypt: whether messages are encrypted
+        secure_aggregation: pairwise masks on all values that twins send, None without
         saved_every: number of rounds from one saved state of a twin to the next
         max_samples: most training samples that each twin can have; no limit for others
     """
@@ -75,15 +75,15 @@ class ProtocolSettings:
     cloud: CloudSettings | None = None
     knowledge: DistillationPolicy | None = None
     gate: Gate | None = None
-    screen: bool = False
+    update_filter: bool = False
     evaluate: int = 1
     seconds_per_sample: float = 0.05
     save_predictions: bool = False
     metrics: MetricSet = field(default_factory=MetricSet)
     keep_best: bool = True
     fine_tune: int = 0
-    seal: bool = False
-    masks: Masks | None = None
+    encrypt: bool = False
+    secure_aggregation: SecureAggregation | None = None
     saved_every: int = 1
     max_samples: Mapping[str, int] = field(default_factory=dict)
 
@@ -95,7 +95,7 @@ class ProtocolSettings:
         """Return whether twins send and merge models in `round`."""
         return round < self.rounds - self.fine_tune
 
-    def relative_fit_cost(self, teachers: int) -> float:
+    def relative_training_cost(self, teachers: int) -> float:
         """Return the cost of a fit with `teachers` teachers relative to one without."""
         return self.knowledge.relative_cost(teachers) if self.knowledge and teachers else 1.0
 
@@ -112,21 +112,21 @@ class ProtocolSettings:
 
     @cached_property
     def peers(self) -> frozenset[str]:
-        """Names of all participants that may send a frame."""
+        """Names of all participants that may send a message."""
         return self.twins | ({CLOUD} if self.cloud else frozenset())
 
     @cached_property
     def codecs(self) -> Mapping[str, Codec]:
-        """Codec for each kind of frame.
+        """Codec for each kind of message.
 
-        Frames to and from the cloud contain all values, because the cloud has no earlier values to
-        fill gaps with.
+        Messages to and from the cloud contain all values, because the cloud has no earlier values
+        to fill gaps with.
         """
-        if self.masks:
-            return dict.fromkeys(("update", *MASK_KINDS), Masked())
+        if self.secure_aggregation:
+            return dict.fromkeys(("update", *SECURE_KINDS), PaddedCodec())
         complete = Dense() if self.codec.partial else self.codec
         return {"update": self.codec, "upload": complete, "answer": complete}
 
-    def frame_expectation(self, me: str, layout: ParameterLayout) -> FrameExpectation:
+    def message_expectation(self, me: str, layout: ParameterLayout) -> MessageExpectation:
         """Return what participant `me` accepts."""
-        return FrameExpectation(self.run, me, self.peers, self.codecs, layout)
+        return MessageExpectation(self.run, me, self.peers, self.codecs, layout)

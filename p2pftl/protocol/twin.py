@@ -3,7 +3,7 @@
 One round: start -> fit -> send to partners (in some rounds also to the cloud) -> wait as the pace
 requires -> merge -> next round.
 
-`post(message)` queues a frame, `advance(until)` processes the queue up to a virtual time and
+`post(message)` queues a message, `advance(until)` processes the queue up to a virtual time and
 returns a StepResult. This module has no I/O, no clock and no Ray: `p2pftl.world` simulates links
 and outages, `p2pftl.simulation` carries the messages.
 """
@@ -24,11 +24,11 @@ from p2pftl import codes, events
 from p2pftl.errors import CheckpointError
 from p2pftl.learning.interfaces import (
     CurrentData,
-    FitDiverged,
-    FitResult,
+    LocalTrainingResult,
     OptimizerState,
-    PendingFit,
+    PendingTraining,
     Task,
+    TrainingDiverged,
 )
 from p2pftl.params import Ranges, Vector, gather_ranges, scatter_ranges
 from p2pftl.protocol.checkpoint import (
@@ -39,8 +39,8 @@ from p2pftl.protocol.checkpoint import (
     identify_initial_model,
 )
 from p2pftl.protocol.endpoint import Endpoint
-from p2pftl.protocol.event_queue import EventQueue, Message, QueueEventKind, StepResult
-from p2pftl.protocol.filtering import screen_updates
+from p2pftl.protocol.event_queue import Envelope, EventQueue, QueueEventKind, StepResult
+from p2pftl.protocol.filtering import filter_anomalous_updates
 from p2pftl.protocol.interfaces import SharedModel, WeightedUpdate
 from p2pftl.protocol.merging import (
     align_aggregator_state,
@@ -56,25 +56,25 @@ from p2pftl.protocol.merging import (
 from p2pftl.protocol.message_checks import find_round_limit
 from p2pftl.protocol.messaging import (
     RoundState,
-    StartedFit,
+    StartedTraining,
     check_in_time,
     choose_cloud_model,
     collect_teachers,
-    draft_frame_header,
+    draft_message_header,
     find_missed_round,
     find_round_partners,
     find_settled_peers,
     is_ready_to_merge,
-    number_frame,
+    number_message,
     weight_updates,
 )
-from p2pftl.protocol.privacy_budget import PrivacyLedger
+from p2pftl.protocol.privacy_budget import PrivacyBudget
 from p2pftl.protocol.public_copies import PublicCopies
 from p2pftl.protocol.security.keys import ParticipantKeys
 from p2pftl.protocol.security.update_filter import discount_refused
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import Mailbox, ReceivedUpdate
-from p2pftl.protocol.transport.messages import FrameHeader
+from p2pftl.protocol.transport.messages import MessageHeader
 from p2pftl.protocol.transport.value_checks import clip_variances
 from p2pftl.strategies.gates import MergeTrial, filter_updates
 from p2pftl.world.topology import CLOUD
@@ -124,7 +124,7 @@ class Twin:
         device_link: DeviceLink | None = None,
         speed: float = 1.0,
         description: Mapping[str, Any] | None = None,
-        privacy: PrivacyLedger | None = None,
+        privacy: PrivacyBudget | None = None,
     ) -> None:
         self.name, self.task, self.device_link = name, task, device_link
         self.settings, self.world, self.keys, self.speed = settings, world, keys, speed
@@ -145,15 +145,19 @@ class Twin:
         self.incarnation, self.completed, self.seq, self.chosen_cloud_model = 1, 0, 0, -1
         self.last_merged: dict[str, int] = {}
         self.current_round: RoundState | None = None
-        self.started_fit: StartedFit | None = None  # not computed yet
-        self.computed_fit: StartedFit | None = None  # computed, but not ended in virtual time
-        self.fit_result: FitResult | FitDiverged | None = None
+        self.started_training: StartedTraining | None = None  # not computed yet
+        self.computed_training: StartedTraining | None = (
+            None  # computed, but not ended in virtual time
+        )
+        self.training_result: LocalTrainingResult | TrainingDiverged | None = None
         self.retired = False
-        self.mailbox = Mailbox(settings.frame_expectation(name, task.layout))
+        self.mailbox = Mailbox(settings.message_expectation(name, task.layout))
         self.endpoint = Endpoint(keys, settings, world)
-        self.min_fit_time = self._estimate_fit_time(task.workload(0, self._current_data()).samples)
+        self.min_training_time = self._estimate_training_time(
+            task.workload(0, self._current_data()).samples
+        )
         self._events: list[events.Event] = []
-        self._messages: list[Message] = []
+        self._envelopes: list[Envelope] = []
 
     # ------------------------------------------------------------------ interface for the swarm
 
@@ -191,9 +195,9 @@ class Twin:
         self.event_queue.push(at, QueueEventKind.ROUND_START)
         return self._build_step_result(round_done=True)
 
-    def post(self, message: Message) -> None:
-        """Queue a frame at each of its arrival times."""
-        self.event_queue.push_message(message)
+    def post(self, envelope: Envelope) -> None:
+        """Queue a message at each of its arrival times."""
+        self.event_queue.push_envelope(envelope)
 
     def advance(self, until: float) -> StepResult:
         """Process events before virtual time `until`.
@@ -203,58 +207,58 @@ class Twin:
         completed = self.completed
         while self.event_queue.next_time() < until and self.completed == completed:
             t, kind, content = self.event_queue.pop()
-            if kind is QueueEventKind.FRAME:
+            if kind is QueueEventKind.MESSAGE:
                 self._receive(t, content)
             elif self.retired:
                 continue
             elif (up_again := self.world.next_up_time(self.name, t)) is not None:
                 self._postpone(t, up_again, kind, content)
-            elif kind is QueueEventKind.FITTED:
+            elif kind is QueueEventKind.TRAINED:
                 self._send_round(t)
             elif kind is QueueEventKind.ROUND_START:
                 self._start_round(t)
-                if self.started_fit:
+                if self.started_training:
                     break
             elif self.current_round is not None and self.current_round.number == content:
                 self._merge_if_ready(t)
         return self._build_step_result(round_done=self.completed > completed)
 
     @property
-    def pending_fit(self) -> PendingFit | None:
+    def pending_training(self) -> PendingTraining | None:
         """The fit that has started in virtual time but is not computed yet.
 
         None also for a fit with teachers or with noise.
         """
-        started = self.started_fit
+        started = self.started_training
         if started is None or started.teachers or self.privacy:
             return None
-        return PendingFit(self.task, self.vector, started.round, started.data)
+        return PendingTraining(self.task, self.vector, started.round, started.data)
 
-    def fit(self) -> None:
+    def train_locally(self) -> None:
         """Compute the fit that has started, if there is one.
 
         The swarm may call this early, to compute several fits in parallel. Otherwise the twin calls
         it itself when the fit ends in virtual time. Meanwhile another thread may read the twin's
         model or save its checkpoint.
         """
-        started = self.started_fit
+        started = self.started_training
         if started is None:
             return
-        self.computed_fit = started  # first, so that a checkpoint always finds one of the two
-        self.started_fit = None
+        self.computed_training = started  # first, so that a checkpoint always finds one of the two
+        self.started_training = None
         teachers = collect_teachers(started.teachers, started.shared_ranges, self.vector)
         options = {"teachers": teachers} if teachers else {}
         try:
             if self.privacy:
-                self.fit_result = self.privacy.fit(
+                self.training_result = self.privacy.train_locally(
                     self.vector, started.round, started.data, self.memory
                 )
                 return
-            self.fit_result = self.task.fit(
+            self.training_result = self.task.train_locally(
                 self.vector, started.round, started.data, self.memory, **options
             )
-        except FitDiverged as error:
-            self.fit_result = error
+        except TrainingDiverged as error:
+            self.training_result = error
 
     def end_after(self, rounds: int) -> None:
         """Change the number of rounds; the twin must have completed fewer."""
@@ -305,13 +309,13 @@ class Twin:
 
         A fit that has started is computed again: its result is a function of this state.
         """
-        shared, started = self.shared_model, self.started_fit or self.computed_fit
+        shared, started = self.shared_model, self.started_training or self.computed_training
         own = gather_ranges(self.vector, self.shared_ranges)
         derived = np.array_equal(shared.vector.view(np.uint32), own.view(np.uint32))
         return {
             "state": self._build_state(),
             "shared_model": replace(shared, vector=EMPTY_VECTOR) if derived else shared,
-            "started_fit": started and replace(started, data=CurrentData()),
+            "started_training": started and replace(started, data=CurrentData()),
             "mailbox": self.mailbox.save_state(),
             "round_proofs": self.endpoint.signer.proofs.save_state(),
             "event_queue": self.event_queue.save_state(),
@@ -337,8 +341,8 @@ class Twin:
         self.mailbox.restore_state(saved["mailbox"])
         self.endpoint.signer.proofs.restore_state(saved["round_proofs"])
         self.event_queue.restore_state(saved["event_queue"])
-        started = saved["started_fit"]
-        self.started_fit = started and replace(started, data=self._current_data())
+        started = saved["started_training"]
+        self.started_training = started and replace(started, data=self._current_data())
         return self._build_step_result(round_done=False)
 
     def _restore_state(self, state: TwinState, incarnation: int) -> None:
@@ -378,14 +382,16 @@ class Twin:
         self._events += self._advance_device(t, number)
         data = self._current_data()
         work = self.task.workload(number, data)
-        fit = StartedFit(number, data, tuple(self.recent_teachers), self.shared_ranges)
+        training = StartedTraining(number, data, tuple(self.recent_teachers), self.shared_ranges)
         self.recent_teachers = []
-        teachers = len({update.sender for update in fit.teachers})
+        teachers = len({update.sender for update in training.teachers})
         slowdown = self.world.slowdown(self.name, t)
-        fit_time = self._estimate_fit_time(work.samples) * (
-            self.settings.relative_fit_cost(teachers) * slowdown
+        training_time = self._estimate_training_time(work.samples) * (
+            self.settings.relative_training_cost(teachers) * slowdown
         )
-        until = t + max(self.min_fit_time, fit_time) + self.pending_validation_time * slowdown
+        until = (
+            t + max(self.min_training_time, training_time) + self.pending_validation_time * slowdown
+        )
         self.pending_validation_time = 0.0
         if not data.adapt:
             self._change_shared_ranges(self.task.layout.ranges(work.shared))
@@ -397,15 +403,15 @@ class Twin:
             receives_only=work.receive_only,
         )
         self.shared_model = replace(self.shared_model, samples=work.available_samples)
-        self.event_queue.push(until, QueueEventKind.FITTED)
+        self.event_queue.push(until, QueueEventKind.TRAINED)
         if work.available_samples == 0:
             return
-        self._add_event(events.FitStarted(t=t, twin=self.name, round=number, until=until))
-        self.started_fit = fit
+        self._add_event(events.TrainingStarted(t=t, twin=self.name, round=number, until=until))
+        self.started_training = training
 
     def _send_round(self, t: float) -> None:
         current = self._get_current_round()
-        self._apply_fit(t)
+        self._apply_training(t)
         self._update_device_status(t)
         receivers, senders, current.directed = find_round_partners(
             self.world.topology, self.settings, self.name, current.number
@@ -413,7 +419,7 @@ class Twin:
         current.degree = len(receivers)
         current.closes = self.settings.pace.closing_time(t, all_received=not (receivers or senders))
         current.arrival_times = self._send_to_partners(t, receivers) if receivers else {}
-        # A partner whose frame is in time here closes its round at most one deadline later.
+        # A partner whose message is in time here closes its round at most one deadline later.
         latest = current.closes + (current.closes - t)
         current.expected_senders = frozenset(
             sender
@@ -433,14 +439,14 @@ class Twin:
                 self.event_queue.push(deadline, QueueEventKind.DEADLINE, current.number)
         self._merge_if_ready(t)
 
-    def _apply_fit(self, t: float) -> None:
-        self.fit()
+    def _apply_training(self, t: float) -> None:
+        self.train_locally()
         number = self._get_current_round().number
-        result, self.fit_result, self.computed_fit = self.fit_result, None, None
+        result, self.training_result, self.computed_training = self.training_result, None, None
         self._events += self.privacy.charge(t, number) if self.privacy else []
-        if isinstance(result, FitDiverged):
+        if isinstance(result, TrainingDiverged):
             self._add_event(
-                events.FitRejected(t=t, twin=self.name, round=number, reason=result.problem)
+                events.TrainingRejected(t=t, twin=self.name, round=number, reason=result.problem)
             )
             return
         if result is None:  # no training samples, or no privacy left
@@ -453,7 +459,7 @@ class Twin:
             age=self.shared_model.age + result.steps,
         )
         self._add_event(
-            events.Fitted(
+            events.TrainingFinished(
                 t=t,
                 twin=self.name,
                 round=number,
@@ -465,7 +471,7 @@ class Twin:
         )
 
     def _update_device_status(self, t: float) -> None:
-        """Read the device status that this round's frames carry; withhold the update if needed."""
+        """Read the device status for this round's messages; withhold the update if needed."""
         current = self._get_current_round()
         if self.device_link is None:
             return
@@ -480,10 +486,10 @@ class Twin:
             )
 
     def _send_to_partners(self, t: float, receivers: tuple[str, ...]) -> dict[str, float]:
-        """Send the shared model to `receivers`, or an empty frame if the update is withheld.
+        """Send the shared model to `receivers`, or an empty message if the update is withheld.
 
         Returns:
-            Arrival time by receiver, without the frames that are lost.
+            Arrival time by receiver, without the messages that are lost.
         """
         if self._get_current_round().sends_nothing:
             return self._send_to_each(
@@ -515,7 +521,7 @@ class Twin:
         return arrival_times
 
     def _send_to_each(
-        self, header: FrameHeader, payload: npt.NDArray[np.uint8], receivers: tuple[str, ...]
+        self, header: MessageHeader, payload: npt.NDArray[np.uint8], receivers: tuple[str, ...]
     ) -> dict[str, float]:
         arrival_times: dict[str, float] = {}
         for receiver in receivers:
@@ -523,9 +529,9 @@ class Twin:
                 header,
                 receiver=receiver,
                 last_merged=self.last_merged.get(receiver, -1),
-                seq=self._next_frame_number(),
+                seq=self._next_message_number(),
             )
-            arrival = self._send_frame(addressed, payload)
+            arrival = self._send_message(addressed, payload)
             if arrival is not None:
                 arrival_times[receiver] = arrival
         return arrival_times
@@ -541,11 +547,11 @@ class Twin:
         header = replace(
             self._build_header("upload", t, payload, self.shared_model.age, 1.0),
             receiver=CLOUD,
-            seq=self._next_frame_number(),
+            seq=self._next_message_number(),
             model=self.chosen_cloud_model,
         )
-        current.upload_number = number_frame(self.incarnation, header.seq)
-        arrival = self._send_frame(header, payload, patience=cloud.wait)
+        current.upload_number = number_message(self.incarnation, header.seq)
+        arrival = self._send_message(header, payload, patience=cloud.wait)
         # Without partners only the wait keeps a twin from getting ahead of the others.
         alone = self.settings.pace.lockstep and not current.expected_senders
         if arrival is not None or alone:
@@ -553,9 +559,9 @@ class Twin:
         else:
             self._add_event(events.CloudMissed(t=t, twin=self.name, round=current.number))
 
-    def _receive(self, t: float, message: Message) -> None:
+    def _receive(self, t: float, envelope: Envelope) -> None:
         event, update = self.endpoint.receive(
-            self.mailbox, message, t, self._check_update, self.completed
+            self.mailbox, envelope, t, self._check_update, self.completed
         )
         self._add_event(event)
         if update is not None:
@@ -575,20 +581,20 @@ class Twin:
                 keep_older=self.settings.aggregator.requires_every_update
                 or self.settings.pace.lockstep,
             )
-        self._merge_if_ready(t, frame_arrived=True)
+        self._merge_if_ready(t, message_arrived=True)
 
-    def _merge_if_ready(self, t: float, *, frame_arrived: bool = False) -> None:
-        """Merge once all frames of the peers and of the cloud are here or overdue.
+    def _merge_if_ready(self, t: float, *, message_arrived: bool = False) -> None:
+        """Merge once all messages of the peers and of the cloud are here or overdue.
 
         Args:
             t: virtual time, s
-            frame_arrived: a frame arrived at `t`. If `t` is a deadline, more frames may arrive in
-                the same instant, so the deadline has not passed yet.
+            message_arrived: a message arrived at `t`. If `t` is a deadline, more messages may
+                arrive in the same instant, so the deadline has not passed yet.
         """
         current = self.current_round
         if current is None or not current.sent:
             return
-        passed = math.nextafter(t, -math.inf) if frame_arrived else t
+        passed = math.nextafter(t, -math.inf) if message_arrived else t
         gossip_done = passed >= current.closes or current.expected_senders <= find_settled_peers(
             self.mailbox.waiting, current.number
         )
@@ -610,10 +616,10 @@ class Twin:
         current, updates = self._get_current_round(), self._take_updates()
         weighted, unused = weight_updates(updates, current, self.settings, t, self._align_update)
         offered = {update.sender for update in weighted}
-        if self.settings.screen and weighted:
-            weighted = self._screen_updates(t, weighted, updates)
-        screened = len(offered - {update.sender for update in weighted})
-        aggregator = discount_refused(self.settings.aggregator, screened)
+        if self.settings.update_filter and weighted:
+            weighted = self._filter_anomalous_updates(t, weighted, updates)
+        filtered = len(offered - {update.sender for update in weighted})
+        aggregator = discount_refused(self.settings.aggregator, filtered)
         trial = self._start_merge_trial() if weighted or current.cloud_answers else None
         accepted = filter_updates(trial, aggregator, self.shared_model, weighted)
         refused = offered - {update.sender for update in accepted}
@@ -656,13 +662,13 @@ class Twin:
         )
         self._finish_round(t, len(weighted))
 
-    def _screen_updates(
-        self, t: float, updates: list[WeightedUpdate], frames: list[ReceivedUpdate]
+    def _filter_anomalous_updates(
+        self, t: float, updates: list[WeightedUpdate], messages: list[ReceivedUpdate]
     ) -> list[WeightedUpdate]:
         """Return the plausible updates, and add an event for each other one."""
-        reasons = screen_updates(
+        reasons = filter_anomalous_updates(
             updates,
-            frames,
+            messages,
             self.settings,
             self.task.layout,
             self.shared_ranges,
@@ -798,26 +804,26 @@ class Twin:
 
     # ------------------------------------------------------------------ helpers
 
-    def _send_frame(
+    def _send_message(
         self,
-        header: FrameHeader,
+        header: MessageHeader,
         payload: npt.NDArray[np.uint8],
         patience: float = math.inf,
-        forged: FrameHeader | None = None,
+        forged: MessageHeader | None = None,
     ) -> float | None:
-        """Send one frame; return its arrival time, None if it is lost."""
-        event, message = self.endpoint.send(header, payload, patience, forged)
+        """Send one message; return its arrival time, None if it is lost."""
+        event, envelope = self.endpoint.send(header, payload, patience, forged)
         if self.current_round:  # with masks a twin also answers after its last round
             self.current_round.bytes_sent += event.bytes
         self._add_event(event)
-        if message is not None:
-            self._messages.append(message)
+        if envelope is not None:
+            self._envelopes.append(envelope)
         return event.arrives
 
     def _build_header(
         self, kind: str, t: float, payload: npt.NDArray[np.uint8], age: float, mass: float
-    ) -> FrameHeader:
-        draft = draft_frame_header(
+    ) -> MessageHeader:
+        draft = draft_message_header(
             kind,
             t,
             self._get_current_round(),
@@ -833,7 +839,7 @@ class Twin:
     def _find_round_limit(self, number: int, *, in_step: bool) -> int:
         proofs, twins = self.endpoint.signer.proofs, len(self.settings.everyone)
         limit = find_round_limit(proofs, twins, number, in_step=in_step)
-        return min(limit, self.settings.rounds - 1)  # so that no number of liars ends its run
+        return min(limit, self.settings.rounds - 1)  # so that no number of attackers ends its run
 
     def _is_in_step(self) -> bool:
         """Whether the last round merged all partners, except those that claim a later round."""
@@ -852,7 +858,9 @@ class Twin:
 
     def _retire(self, t: float) -> None:
         self.retired = True
-        self.current_round = self.started_fit = self.computed_fit = self.fit_result = None
+        self.current_round = self.started_training = self.computed_training = (
+            self.training_result
+        ) = None
         self._add_event(
             events.TwinDone(
                 t=t,
@@ -872,22 +880,22 @@ class Twin:
         upcoming = self.event_queue.next_time()
         earliest_send = reaction_time = math.inf
         if not sends_no_more:
-            fit_end = self.event_queue.next_time_of(QueueEventKind.FITTED)
-            earliest_send = min(fit_end, upcoming + self.min_fit_time)
-            # A received frame can end a round early only in lockstep or with a cloud.
+            training_end = self.event_queue.next_time_of(QueueEventKind.TRAINED)
+            earliest_send = min(training_end, upcoming + self.min_training_time)
+            # A received message can end a round early only in lockstep or with a cloud.
             if self.settings.pace.lockstep or self.settings.cloud is not None:
-                reaction_time = self.min_fit_time
+                reaction_time = self.min_training_time
         step = StepResult(
             name=self.name,
             events=tuple(self._events),
-            messages=tuple(self._messages),
+            envelopes=tuple(self._envelopes),
             next_event_at=upcoming,
             earliest_send=earliest_send,
             reaction_time=reaction_time,
             round_done=round_done,
             done=self.retired,
         )
-        self._events, self._messages = [], []
+        self._events, self._envelopes = [], []
         return step
 
     def _get_current_round(self) -> RoundState:
@@ -898,7 +906,7 @@ class Twin:
     def _initial_model_id(self) -> str:
         return identify_initial_model(self.model.initial, self.task.layout)
 
-    def _next_frame_number(self) -> int:
+    def _next_message_number(self) -> int:
         self.seq += 1
         return self.seq
 
@@ -908,7 +916,7 @@ class Twin:
     def _advance_device(self, t: float, number: int) -> list[events.Event]:
         return self.device_link.advance(t, number) if self.device_link else []
 
-    def _estimate_fit_time(self, samples: int) -> float:
+    def _estimate_training_time(self, samples: int) -> float:
         return max(samples * self.settings.seconds_per_sample / self.speed, 1e-6)
 
     def _add_event(self, event: events.Event) -> None:

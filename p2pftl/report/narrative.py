@@ -58,8 +58,11 @@ def describe_attacks(facts: Mapping[str, Any], suspects: Set[str]) -> str:
     """Describe who lies and how, and who was noticed; "" if the scenario scripts no attack."""
     if "attacks" not in facts:
         return ""
-    script, liars = "; ".join(facts["attack_script"]), facts["attacks"].keys()
-    noticed, unnoticed = join_names(sorted(liars & suspects)), join_names(sorted(liars - suspects))
+    script, attackers = "; ".join(facts["attack_script"]), facts["attacks"].keys()
+    noticed, unnoticed = (
+        join_names(sorted(attackers & suspects)),
+        join_names(sorted(attackers - suspects)),
+    )
     outcome = f"Nobody suspected {unnoticed}"
     if noticed:
         outcome = f"The others suspected {noticed}" + (f", not {unnoticed}" if unnoticed else "")
@@ -96,7 +99,7 @@ def describe_outcome(document: SummaryDict) -> str:
     value = document["mean"].get(lead.key)
     if value is None:
         return "No twin was scored on the test set."
-    twins = "honest twins" if document.get("liars") else "twins"
+    twins = "honest twins" if document.get("attackers") else "twins"
     words = (
         f"At the end the mean test {lead.title} of the {twins} is"
         f" {format_metric_value(lead, value)}{_describe_other_tests(document)}"
@@ -105,13 +108,13 @@ def describe_outcome(document: SummaryDict) -> str:
     if worst and len(document["twins"]) > 1:
         weakest = format_metric_value(lead, document["twins"][worst]["test"][lead.key])
         words += f", that of the weakest, {worst}, {weakest}"
-    control = document.get("control")
-    if not control or control["mean"].get(lead.key) is None:
+    local_baseline = document.get("local_baseline")
+    if not local_baseline or local_baseline["mean"].get(lead.key) is None:
         return f"{words}.{_join_remarks(document)}"
-    margin, limits = control["margin"][lead.key], control["interval"][lead.key]
+    margin, limits = local_baseline["margin"][lead.key], local_baseline["interval"][lead.key]
     return words + (
         ". The same run without any exchange reaches"
-        f" {format_metric_value(lead, control['mean'][lead.key])}."
+        f" {format_metric_value(lead, local_baseline['mean'][lead.key])}."
         f" {describe_margin(lead, margin, limits)}"
     )
 
@@ -189,7 +192,7 @@ def describe_margin(metric: Metric, margin: float, confidence_interval: Any) -> 
 def describe_caveats(document: SummaryDict) -> str:
     """Describe the limits of the results, "" if there are none to mention."""
     words = []
-    pairs = (document.get("control") or {}).get("pairs", 0)
+    pairs = (document.get("local_baseline") or {}).get("pairs", 0)
     if pairs > 1:
         words.append(
             f"The interval is over {format_count(pairs, 'twin')} of one seed; other seeds may"
@@ -229,19 +232,23 @@ def describe_incident(history: RunHistory, span: IncidentSpan) -> str:
 
 
 def describe_traffic(history: RunHistory) -> str:
-    """Describe how many frames were sent, lost and refused."""
+    """Describe how many messages were sent, lost and refused."""
     run_state = history.last_state
-    sent, lost, refused = run_state.frames_sent, run_state.frames_lost, run_state.frames_refused
+    sent, lost, refused = (
+        run_state.messages_sent,
+        run_state.messages_lost,
+        run_state.messages_refused,
+    )
     if not sent:
-        return "No frame was sent."
-    words = f"{format_count(sent, 'frame')} ({format_bytes(run_state.bytes)})"
+        return "No message was sent."
+    words = f"{format_count(sent, 'message')} ({format_bytes(run_state.bytes)})"
     words += " was sent" if sent == 1 else " were sent"
     if lost:
         verb = "was" if lost == 1 else "were"
         words += f"; {lost:,} ({100 * lost / sent:.1f} %) {verb} lost on the way"
     else:
         words += "; none was lost"
-    words += f" and {run_state.describe_refused_frames()}." if refused else "."
+    words += f" and {run_state.describe_refused_messages()}." if refused else "."
     if lost or refused:
         words += " The receivers merged what they had and went on."
     return words
@@ -279,11 +286,11 @@ def describe_scanners(history: RunHistory) -> str:
     return text
 
 
-def describe_rejected_fits(history: RunHistory) -> str:
+def describe_rejected_trainings(history: RunHistory) -> str:
     """Describe how many local fits gave no usable parameters, "" if none."""
-    if not history.rejected_fits:
+    if not history.rejected_trainings:
         return ""
-    fits = format_count(history.rejected_fits, "local fit")
+    fits = format_count(history.rejected_trainings, "local fit")
     return f"{fits} gave no usable parameters; the twin kept those it had."
 
 
@@ -463,8 +470,8 @@ def _describe_twin_result(history: RunHistory, name: str) -> str:
 
 
 _DATA_PHRASES = {
-    "phantom": "thorax CT phantoms",
-    "phantom_boxes": "thorax phantoms",
+    "synthetic_ct": "synthetic thorax CT",
+    "synthetic_boxes": "thorax phantoms",
     "dicom": "CT series in DICOM",
     "images": "images",
     "npz": "images",

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pftl.events import ExchangeMeasured, FrameHeard
+from p2pftl.events import ExchangeMeasured, MessageReceived
 from p2pftl.metrics import Metric
 from p2pftl.strategies.gates import compute_gain
 from p2pftl.world.topology import CLOUD
@@ -23,8 +23,8 @@ class ExchangeStats:
         measured: updates whose gain was measured
         negative: measured updates with a gain below 0, refused or not
         total_gain: sum of the measured gains
-        frames: frames that arrived
-        bytes: bytes of these frames
+        messages: messages that arrived
+        bytes: bytes of these messages
     """
 
     offered: int = 0
@@ -32,7 +32,7 @@ class ExchangeStats:
     measured: int = 0
     negative: int = 0
     total_gain: float = 0.0
-    frames: int = 0
+    messages: int = 0
     bytes: int = 0
 
     @property
@@ -45,7 +45,7 @@ class ExchangeStats:
         return self.total_gain / self.measured if self.measured else None
 
     def add_entry(self, entry: Mapping[str, Any]) -> None:
-        """Add an entry of `ExchangeMeasured.ledger`."""
+        """Add an entry of `ExchangeMeasured.decisions`."""
         gain = entry["gain"]
         self.offered += 1
         self.accepted += bool(entry["accepted"])
@@ -63,13 +63,13 @@ class ExchangeStats:
             "measured": self.measured,
             "negative": self.negative,
             "mean_gain": self.mean_gain,
-            "frames": self.frames,
+            "messages": self.messages,
             "bytes": self.bytes,
         }
 
 
 @dataclass(slots=True)
-class TransferLedger:
+class ExchangeGains:
     """All measured exchanges of a run.
 
     Attributes:
@@ -86,17 +86,17 @@ class TransferLedger:
     )
     merge_gains: list[float] = field(default_factory=list)
 
-    def add_frame(self, event: FrameHeard) -> None:
-        """Count a frame that arrived at a twin; the cloud has no gate."""
+    def add_message(self, event: MessageReceived) -> None:
+        """Count a message that arrived at a twin; the cloud has no gate."""
         if self.has_gate and event.twin != CLOUD:
             stats = self.edges[event.twin, event.sender]
-            stats.frames += 1
+            stats.messages += 1
             stats.bytes += event.bytes
 
     def add_exchange(self, event: ExchangeMeasured, metric: Metric) -> None:
         """Add the updates that a twin was offered in a round, measured by `metric`."""
         self.has_gate, self.metric = True, event.metric
-        for entry in event.ledger:
+        for entry in event.decisions:
             self.edges[event.twin, entry["sender"]].add_entry(entry)
         gain = compute_merge_gain(event, metric)
         if gain is not None:

@@ -101,11 +101,11 @@ class TrafficStats:
     """Traffic of one participant.
 
     Attributes:
-        sent: frames sent, including lost ones
-        lost: frames of these that were lost
-        refused: frames that arrived here and were refused
+        sent: messages sent, including lost ones
+        lost: messages of these that were lost
+        refused: messages that arrived here and were refused
         bytes: bytes sent, including lost ones
-        bytes_lost: bytes of the lost frames
+        bytes_lost: bytes of the lost messages
     """
 
     sent: int = 0
@@ -125,18 +125,18 @@ class RunHistory:
         test_scores: key of a metric -> twin -> its values on the test set
         losses: twin -> training losses
         shards: twin -> its first `TwinReady`, with the sizes of its data sets
-        fit_times: twin -> (start, end) of its local fits, virtual seconds
+        training_times: twin -> (start, end) of its local fits, virtual seconds
         round_ends: participant -> ends of its rounds, virtual seconds
         end_times: twin -> when it finished or was lost, virtual seconds
         incident_spans: incidents in the order of their events
         traffic: participant -> what it sent and refused
         edge_bytes: the two participants of an edge, sorted -> bytes sent either way
-        lost_frames: reason -> frames
-        refused_frames: (error code or "screen:", reason) -> frames
+        lost_messages: reason -> messages
+        refused_messages: (error code or "screen:", reason) -> messages
         influence: (receiver, sender) -> sum of the weights over all merges
         merges: (virtual seconds, twin, senders) of each merge
         merge_gains: twin -> gain of each merge that was measured
-        rejected_fits: local fits that gave no usable parameters
+        rejected_trainings: local fits that gave no usable parameters
         cloud_misses: (virtual seconds, twin) of each missing answer of the cloud
         crashes: crashes, scripted or not
         revivals: restarts after a crash
@@ -154,7 +154,7 @@ class RunHistory:
     test_scores: dict[str, Curves] = field(default_factory=dict)
     losses: Curves = field(default_factory=lambda: defaultdict(list))
     shards: dict[str, events.TwinReady] = field(default_factory=dict)
-    fit_times: dict[str, list[tuple[float, float]]] = field(
+    training_times: dict[str, list[tuple[float, float]]] = field(
         default_factory=lambda: defaultdict(list)
     )
     round_ends: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
@@ -162,12 +162,12 @@ class RunHistory:
     incident_spans: list[IncidentSpan] = field(default_factory=list)
     traffic: dict[str, TrafficStats] = field(default_factory=lambda: defaultdict(TrafficStats))
     edge_bytes: Counter[tuple[str, str]] = field(default_factory=Counter)
-    lost_frames: Counter[str] = field(default_factory=Counter)
-    refused_frames: Counter[tuple[str, str]] = field(default_factory=Counter)
+    lost_messages: Counter[str] = field(default_factory=Counter)
+    refused_messages: Counter[tuple[str, str]] = field(default_factory=Counter)
     influence: dict[tuple[str, str], float] = field(default_factory=lambda: defaultdict(float))
     merges: list[tuple[float, str, frozenset[str]]] = field(default_factory=list)
     merge_gains: Curves = field(default_factory=lambda: defaultdict(list))
-    rejected_fits: int = 0
+    rejected_trainings: int = 0
     cloud_misses: list[tuple[float, str]] = field(default_factory=list)
     crashes: list[events.Crashed] = field(default_factory=list)
     revivals: list[events.Revived] = field(default_factory=list)
@@ -200,21 +200,21 @@ class RunHistory:
     def _add_shard(self, event: events.TwinReady) -> None:
         self.shards.setdefault(event.twin, event)
 
-    def _add_fit(self, event: events.FitStarted) -> None:
-        self.fit_times[event.twin].append((event.t, event.until))
+    def _add_training(self, event: events.TrainingStarted) -> None:
+        self.training_times[event.twin].append((event.t, event.until))
 
-    def _count_rejected_fit(self, event: events.FitRejected) -> None:
-        self.rejected_fits += 1
+    def _count_rejected_training(self, event: events.TrainingRejected) -> None:
+        self.rejected_trainings += 1
 
-    def _add_loss(self, event: events.Fitted) -> None:
-        if event.twin in self.last_state.liars:
+    def _add_loss(self, event: events.TrainingFinished) -> None:
+        if event.twin in self.last_state.attackers:
             return
         self.losses[event.twin].append(
             CurvePoint(event.t, self.last_state.round_number(event.round), event.loss)
         )
 
     def _add_score(self, event: events.Scored) -> None:
-        if event.twin in self.last_state.liars:  # curves are those of the honest twins
+        if event.twin in self.last_state.attackers:  # curves are those of the honest twins
             return
         number = self.last_state.round_number(event.round)
         value = event.metrics.get(self.last_state.headline_metric.key)
@@ -227,7 +227,7 @@ class RunHistory:
                 curve = self.test_scores.setdefault(key, {}).setdefault(event.twin, [])
                 curve.append(CurvePoint(event.t, number, float(score)))
 
-    def _add_sent_frame(self, event: events.FrameSent) -> None:
+    def _add_sent_message(self, event: events.MessageSent) -> None:
         traffic = self.traffic[event.twin]
         traffic.sent += 1
         traffic.bytes += event.bytes
@@ -236,12 +236,12 @@ class RunHistory:
         if event.arrives is None:
             traffic.lost += 1
             traffic.bytes_lost += event.bytes
-            self.lost_frames[event.lost or "lost"] += 1
+            self.lost_messages[event.lost or "lost"] += 1
 
-    def _add_refused_frame(self, event: events.FrameRefused | events.UpdateRefused) -> None:
+    def _add_refused_message(self, event: events.MessageRefused | events.UpdateRefused) -> None:
         self.traffic[event.twin].refused += 1
-        code = event.code if isinstance(event, events.FrameRefused) else "screen:"
-        self.refused_frames[code, event.reason] += 1
+        code = event.code if isinstance(event, events.MessageRefused) else "screen:"
+        self.refused_messages[code, event.reason] += 1
 
     def _add_merge_gain(self, event: events.ExchangeMeasured) -> None:
         gain = compute_merge_gain(event, self.last_state.metrics[event.metric])
@@ -394,12 +394,12 @@ def _sort_edge(a: str, b: str) -> tuple[str, str]:
 
 _HISTORY_EVENT_HANDLERS: dict[type[Event], Callable[[RunHistory, Any], None]] = {
     events.TwinReady: RunHistory._add_shard,
-    events.FitStarted: RunHistory._add_fit,
-    events.Fitted: RunHistory._add_loss,
-    events.FitRejected: RunHistory._count_rejected_fit,
-    events.FrameSent: RunHistory._add_sent_frame,
-    events.FrameRefused: RunHistory._add_refused_frame,
-    events.UpdateRefused: RunHistory._add_refused_frame,
+    events.TrainingStarted: RunHistory._add_training,
+    events.TrainingFinished: RunHistory._add_loss,
+    events.TrainingRejected: RunHistory._count_rejected_training,
+    events.MessageSent: RunHistory._add_sent_message,
+    events.MessageRefused: RunHistory._add_refused_message,
+    events.UpdateRefused: RunHistory._add_refused_message,
     events.ExchangeMeasured: RunHistory._add_merge_gain,
     events.Merged: RunHistory._add_merge,
     events.Scored: RunHistory._add_score,

@@ -47,7 +47,7 @@ class RayMetrics:
             "p2pftl_device_lifecycle", "1 for the state a device is in.", ("twin", "state")
         )
         self._bytes: Any = metrics.Counter(
-            "p2pftl_bytes_sent", "Bytes sent, headers and lost frames included.", tags
+            "p2pftl_bytes_sent", "Bytes sent, headers and lost messages included.", tags
         )
 
     def __call__(self, event: Event) -> None:
@@ -56,7 +56,7 @@ class RayMetrics:
         self._run_state.feed(event)
         twin = {"twin": event.twin}
         match event:
-            case events.Fitted():
+            case events.TrainingFinished():
                 self._loss.set(event.loss, tags=twin)
             case events.Scored():
                 for metric in self._run_state.metrics:
@@ -67,7 +67,7 @@ class RayMetrics:
                 self._staleness.set(event.staleness, tags=twin)
             case events.RoundDone():
                 self._round.set(self._run_state.get_participant(event.twin).round, tags=twin)
-            case events.FrameSent() if event.bytes > 0:
+            case events.MessageSent() if event.bytes > 0:
                 self._bytes.inc(event.bytes, tags=twin)
             case events.DeviceChanged():
                 self._export_device(event, last_lifecycle)

@@ -1,7 +1,8 @@
 """Days from a change of a scanner's protocol until the answers of its twin can be trusted.
 
 Answers are trustworthy from the first test after which the leading metric stays within
-`evaluate.trust` for HOLD_DAYS days. The test patients are scanned as the scanner is at that time.
+`evaluate.recovery_threshold` for HOLD_DAYS days. The test patients are scanned as the scanner is at
+that time.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Recovery:
     @property
     def days(self) -> float | None:
         """Days until the answers were trustworthy, None if not within the run."""
-        return count_days_to_trust(self.curves[self.twin], self.metric, self.limit)
+        return count_days_to_recovery(self.curves[self.twin], self.metric, self.limit)
 
     @property
     def recent_curves(self) -> dict[str, DayCurve]:
@@ -74,7 +75,7 @@ class Recovery:
         return f"the answers of {self.twin} were {when} the change of its scanner ({rule})"
 
 
-def count_days_to_trust(curve: DayCurve, metric: Metric, limit: float) -> float | None:
+def count_days_to_recovery(curve: DayCurve, metric: Metric, limit: float) -> float | None:
     """Return the first day from which `curve` stays within `limit` for HOLD_DAYS.
 
     Returns:
@@ -94,10 +95,12 @@ def count_days_to_trust(curve: DayCurve, metric: Metric, limit: float) -> float 
 
 
 def list_recoveries(history: RunHistory) -> list[Recovery]:
-    """Return what followed each change of a protocol; nothing without `evaluate.trust`."""
+    """Return what followed each change of a protocol; nothing without
+    `evaluate.recovery_threshold`.
+    """
     state, scores = history.last_state, history.scores["test"]
-    trust = state.plan.facts.get("trust") if state.plan else None
-    if trust is None:
+    settings = state.plan.facts.get("recovery") if state.plan else None
+    if settings is None:
         return []
     changes = {
         (span.start, twin)
@@ -108,9 +111,11 @@ def list_recoveries(history: RunHistory) -> list[Recovery]:
     recoveries = []
     for start, twin in sorted(changes):
         curves: dict[str, DayCurve] = {
-            name: [((point.t - start) / trust["day_s"], point.value) for point in points]
+            name: [((point.t - start) / settings["day_s"], point.value) for point in points]
             for name, points in scores.items()
         }
         metric = state.headline_metric
-        recoveries.append(Recovery(twin, start, trust["day_s"], metric, trust["limit"], curves))
+        recoveries.append(
+            Recovery(twin, start, settings["day_s"], metric, settings["limit"], curves)
+        )
     return recoveries

@@ -15,11 +15,11 @@ from typing import Any
 from p2pftl import codes, events
 from p2pftl.events import Event
 from p2pftl.metrics import Metric, MetricSet
-from p2pftl.results.exchange_gains import TransferLedger
+from p2pftl.results.exchange_gains import ExchangeGains
 from p2pftl.results.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.results.formatting import format_count, format_metric, format_scanner
-from p2pftl.results.secure_aggregation import MaskedSums
-from p2pftl.results.suspicion import SuspicionLedger
+from p2pftl.results.secure_aggregation import SecureSums
+from p2pftl.results.suspicion import SuspicionTracker
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
 
 CLOUD = "cloud"
@@ -158,15 +158,15 @@ class RunState:
         self.metrics = MetricSet()
         self.early_stop: events.StoppedEarly | None = None
         self.rows: dict[str, ParticipantStatus] = {}
-        self.liars: Mapping[str, Sequence[str]] = {}  # scripted ones, with their attacks
+        self.attackers: Mapping[str, Sequence[str]] = {}  # scripted ones, with their attacks
         self.robustness: Mapping[str, Sequence[str]] = {}  # the fact of the plan
         self.accepted_nobody: Counter[str] = Counter()  # rounds, by twin
         self.cloud: ParticipantStatus | None = None
         self.now = 0.0
         self.first_round = 1
         self.status = ""
-        self.frames_sent = self.frames_lost = self.frames_refused = 0
-        self.frames_late = 0  # among the refused ones
+        self.messages_sent = self.messages_lost = self.messages_refused = 0
+        self.messages_late = 0  # among the refused ones
         self.bytes = 0
         self.cloud_merges = 0
         self.cloud_last_twins = 0
@@ -175,10 +175,10 @@ class RunState:
         self.unscripted_losses = 0
         self.credited_rounds = 0
         self.fleet = ScannerFleet()
-        self.transfer_ledger = TransferLedger()
+        self.exchange_gains = ExchangeGains()
         self.privacy_spent: dict[str, events.PrivacySpent] = {}  # the last of each twin
-        self.suspicion = SuspicionLedger()
-        self.masked_sums = MaskedSums()
+        self.suspicion = SuspicionTracker()
+        self.secure_sums = SecureSums()
         self.score_counts: Counter[str] = Counter()
         self.notes: deque[TickerNote] = deque(maxlen=64)
         self.note_count = 0
@@ -198,8 +198,8 @@ class RunState:
 
     @property
     def honest_rows(self) -> list[ParticipantStatus]:
-        """The twins that mean scores are taken over: all but the scripted liars."""
-        return [row for row in self.rows.values() if row.name not in self.liars]
+        """The twins that mean scores are taken over: all but the scripted attackers."""
+        return [row for row in self.rows.values() if row.name not in self.attackers]
 
     @property
     def rounds(self) -> int:
@@ -252,13 +252,13 @@ class RunState:
             f" {format_count(stop.evaluations, 'evaluation')}"
         )
 
-    def describe_refused_frames(self) -> str:
-        """Say how many frames were refused, and whether all of them only came late or again."""
-        only_late = 0 < self.frames_late == self.frames_refused
-        return f"{self.frames_refused:,} refused" + " as late" * only_late
+    def describe_refused_messages(self) -> str:
+        """Say how many messages were refused, and whether all of them only came late or again."""
+        only_late = 0 < self.messages_late == self.messages_refused
+        return f"{self.messages_refused:,} refused" + " as late" * only_late
 
     def list_robustness_warnings(self) -> list[str]:
-        """Return the plan's warnings about liars, and how often a robust rule accepted nobody."""
+        """Return the plan's warnings about attacks, and how often a robust rule accepted nobody."""
         warnings = list(self.robustness.get("warnings", ()))
         if counts := self.accepted_nobody:
             twin, most = min(counts.items(), key=lambda item: (-item[1], item[0]))
@@ -317,10 +317,10 @@ class RunState:
 
     def _on_run_planned(self, event: events.RunPlanned) -> None:
         self.plan, self.metrics = event, MetricSet.from_list(event.metrics)
-        self.transfer_ledger.has_gate = "gate" in event.facts.get("policies", {})
+        self.exchange_gains.has_gate = "gate" in event.facts.get("policies", {})
         for name, facts in event.facts.get("twins", {}).items():
             self.get_participant(name).scanner = format_scanner(facts.get("scanner"))
-        self.liars = event.facts.get("attacks", {})
+        self.attackers = event.facts.get("attacks", {})
         self.robustness = event.facts.get("robustness", {})
         for warning in self.robustness.get("warnings", ()):
             self._add_note(event.t, "warn", warning)
@@ -336,12 +336,12 @@ class RunState:
         row.scanner = format_scanner(event.scanner) or row.scanner
         row.incarnation = max(row.incarnation, event.incarnation)
 
-    def _on_fit_started(self, event: events.FitStarted) -> None:
+    def _on_training_started(self, event: events.TrainingStarted) -> None:
         row = self.get_participant(event.twin)
         row.activity, row.not_joined = "fitting", False
         self.first_round = min(self.first_round, event.round)
 
-    def _on_fitted(self, event: events.Fitted) -> None:
+    def _on_training_finished(self, event: events.TrainingFinished) -> None:
         row = self.get_participant(event.twin)
         row.activity, row.loss = "waiting", event.loss
 
@@ -351,7 +351,7 @@ class RunState:
             text = f"{event.twin} has spent its privacy (epsilon {event.epsilon:g}): it only merges"
             self._add_note(event.t, "warn", text)
 
-    def _on_fit_rejected(self, event: events.FitRejected) -> None:
+    def _on_training_rejected(self, event: events.TrainingRejected) -> None:
         self.get_participant(event.twin).activity = "waiting"
         self._add_note(
             event.t,
@@ -360,18 +360,18 @@ class RunState:
             kind=f"fit {event.twin}",
         )
 
-    def _on_frame_sent(self, event: events.FrameSent) -> None:
-        self.frames_sent += 1
-        self.frames_lost += event.arrives is None
+    def _on_message_sent(self, event: events.MessageSent) -> None:
+        self.messages_sent += 1
+        self.messages_lost += event.arrives is None
         self.bytes += event.bytes
         self.get_participant(event.twin).sent += event.bytes
 
-    def _on_frame_refused(self, event: events.FrameRefused) -> None:
+    def _on_message_refused(self, event: events.MessageRefused) -> None:
         if event.code in UNANNOUNCED_REFUSALS:
-            self.frames_late += 1
+            self.messages_late += 1
         elif not self.suspicion.has_seen(event):
             reason = f"{event.code} {event.reason}".rstrip()
-            text = f"{event.twin} refused a frame of {event.sender}: {reason}"
+            text = f"{event.twin} refused a message of {event.sender}: {reason}"
             self._add_note(
                 event.t, "warn", text, kind=f"refused {event.twin} {event.sender} {event.code}"
             )
@@ -383,17 +383,17 @@ class RunState:
             self._add_note(event.t, "warn", text)
         self._count_refusal(event)
 
-    def _count_refusal(self, event: events.FrameRefused | events.UpdateRefused) -> None:
-        self.frames_refused += 1
+    def _count_refusal(self, event: events.MessageRefused | events.UpdateRefused) -> None:
+        self.messages_refused += 1
         if self.suspicion.add_refusal(event):
             self._add_note(event.t, "bad", self.suspicion.describe_suspect(event.sender))
 
-    def _on_frame_heard(self, event: events.FrameHeard) -> None:
-        self.transfer_ledger.add_frame(event)
+    def _on_message_received(self, event: events.MessageReceived) -> None:
+        self.exchange_gains.add_message(event)
 
     def _on_exchanged(self, event: events.ExchangeMeasured) -> None:
-        self.transfer_ledger.add_exchange(event, self.metrics[event.metric])
-        for entry in event.ledger:
+        self.exchange_gains.add_exchange(event, self.metrics[event.metric])
+        for entry in event.decisions:
             if not entry["accepted"]:
                 self._add_note(
                     event.t,
@@ -407,17 +407,17 @@ class RunState:
         row.activity = "merged"
         row.partners = tuple(sorted(name for name in event.weights if name != event.twin))
         row.staleness = event.staleness
-        has_rule = self.robustness.get("stands") and event.twin not in self.liars
+        has_rule = self.robustness.get("stands") and event.twin not in self.attackers
         if has_rule and event.weights and not any(event.weights.values()):
             self.accepted_nobody[event.twin] += 1
             if self.accepted_nobody[event.twin] == 1:
                 text = f"the rule of {event.twin} accepted none of the models that it received"
                 self._add_note(event.t, "warn", text)
 
-    def _on_masked_sum(
-        self, event: events.SumUnmasked | events.SumGivenUp | events.OfferWithheld
+    def _on_secure_sum(
+        self, event: events.SecureSumCompleted | events.SecureSumAborted | events.OfferWithheld
     ) -> None:
-        if note := self.masked_sums.add(event):
+        if note := self.secure_sums.add(event):
             self._add_note(event.t, "warn", note, kind=note)
 
     def _on_scored(self, event: events.Scored) -> None:
@@ -561,19 +561,19 @@ def describe_incident_end(event: events.IncidentEnded, twins: tuple[str, ...]) -
 _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.RunPlanned: RunState._on_run_planned,
     events.TwinReady: RunState._on_twin_ready,
-    events.FitStarted: RunState._on_fit_started,
-    events.Fitted: RunState._on_fitted,
-    events.FitRejected: RunState._on_fit_rejected,
+    events.TrainingStarted: RunState._on_training_started,
+    events.TrainingFinished: RunState._on_training_finished,
+    events.TrainingRejected: RunState._on_training_rejected,
     events.PrivacySpent: RunState._on_privacy_spent,
-    events.FrameSent: RunState._on_frame_sent,
-    events.FrameHeard: RunState._on_frame_heard,
-    events.FrameRefused: RunState._on_frame_refused,
+    events.MessageSent: RunState._on_message_sent,
+    events.MessageReceived: RunState._on_message_received,
+    events.MessageRefused: RunState._on_message_refused,
     events.UpdateRefused: RunState._on_update_refused,
     events.ExchangeMeasured: RunState._on_exchanged,
     events.Merged: RunState._on_merged,
-    events.SumUnmasked: RunState._on_masked_sum,
-    events.SumGivenUp: RunState._on_masked_sum,
-    events.OfferWithheld: RunState._on_masked_sum,
+    events.SecureSumCompleted: RunState._on_secure_sum,
+    events.SecureSumAborted: RunState._on_secure_sum,
+    events.OfferWithheld: RunState._on_secure_sum,
     events.Scored: RunState._on_scored,
     events.RoundDone: RunState._on_round_done,
     events.CloudMerged: RunState._on_cloud_merged,

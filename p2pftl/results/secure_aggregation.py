@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pftl.events import OfferWithheld, SumGivenUp, SumUnmasked
+from p2pftl.events import OfferWithheld, SecureSumAborted, SecureSumCompleted
 from p2pftl.results.formatting import format_count
 
 MAX_NAMES = 3
@@ -15,51 +15,51 @@ ASSUMPTIONS = "one curious twin, no faults, values that only mix (training hides
 
 
 @dataclass
-class MaskedSums:
+class SecureSums:
     """Counts the sums of a run with masks.
 
     Attributes:
         unmasked: sums that twins got
         members: models in these sums
-        given_up: sums that twins did not get, by reason
-        given_up_by_twin: the same by receiver
+        aborted: sums that twins did not get, by reason
+        aborted_by_twin: the same by receiver
         offers_withheld: rounds in which a twin stayed out of its neighbours' sums
     """
 
-    unmasked: int = 0
+    completed: int = 0
     members: int = 0
-    given_up: Counter[str] = field(default_factory=Counter)
-    given_up_by_twin: Counter[str] = field(default_factory=Counter)
+    aborted: Counter[str] = field(default_factory=Counter)
+    aborted_by_twin: Counter[str] = field(default_factory=Counter)
     offers_withheld: int = 0
 
-    def add(self, event: SumUnmasked | SumGivenUp | OfferWithheld) -> str:
+    def add(self, event: SecureSumCompleted | SecureSumAborted | OfferWithheld) -> str:
         """Count an event, and return the news for the live view, or ""."""
-        if isinstance(event, SumUnmasked):
-            self.unmasked += 1
+        if isinstance(event, SecureSumCompleted):
+            self.completed += 1
             self.members += event.members
             return ""
         if isinstance(event, OfferWithheld):
             self.offers_withheld += 1
             return f"{event.twin} stays out of the masked sums for a round: {event.reason}"
-        self.given_up[event.reason] += 1
-        self.given_up_by_twin[event.twin] += 1
+        self.aborted[event.reason] += 1
+        self.aborted_by_twin[event.twin] += 1
         return f"a masked sum was given up: {event.reason}"
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the entry `masks` of summary.json."""
+        """Return the entry `secure_aggregation` of summary.json."""
         return {
-            "unmasked": self.unmasked,
-            "mean_members": self.members / self.unmasked if self.unmasked else None,
-            "given_up": dict(self.given_up),
-            "given_up_by_twin": dict(self.given_up_by_twin),
+            "completed": self.completed,
+            "mean_members": self.members / self.completed if self.completed else None,
+            "aborted": dict(self.aborted),
+            "aborted_by_twin": dict(self.aborted_by_twin),
             "offers_withheld": self.offers_withheld,
         }
 
     def describe(self) -> str:
         """Say in one line how many sums were given up, and why."""
-        lost = self.given_up.total()
-        reasons = ", ".join(f"{count} {reason}" for reason, count in self.given_up.most_common())
-        sums = format_count(self.unmasked + lost, "sum")
+        lost = self.aborted.total()
+        reasons = ", ".join(f"{count} {reason}" for reason, count in self.aborted.most_common())
+        sums = format_count(self.completed + lost, "sum")
         return f"{lost} of {sums} given up" + (f" ({reasons})" if reasons else "")
 
 
@@ -86,31 +86,35 @@ def describe_exposure(audit: Mapping[str, Any]) -> str:
 
 def describe_topology_audit(plain: Mapping[str, Any], masked: Mapping[str, Any]) -> list[str]:
     """Return the lines of `p2pftl topology --audit`, from the audits without and with masks."""
-    with_masks = describe_exposure(masked)
+    with_secure_aggregation = describe_exposure(masked)
     if masked["without_sum"]:
         names = _list_names(masked["without_sum"])
-        with_masks = f"not possible, no sum of {masked['k']} neighbours for {names}"
+        with_secure_aggregation = f"not possible, no sum of {masked['k']} neighbours for {names}"
     return [
-        f"without masks: {describe_exposure(plain)}",
-        f"with masks: {with_masks}",
+        f"without secure_aggregation: {describe_exposure(plain)}",
+        f"with secure_aggregation: {with_secure_aggregation}",
         f"it assumes all neighbours as partners, Metropolis weights, {ASSUMPTIONS}",
     ]
 
 
-def list_mask_facts(facts: Mapping[str, Any]) -> list[tuple[str, str]]:
+def list_secure_aggregation_facts(facts: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return title and text of what the facts of a plan say about masks; empty without masks."""
-    audit = facts.get("masks")
+    audit = facts.get("secure_aggregation")
     if audit is None:
         return []
     sums = f"a twin gets only sums of at least {audit['k']} neighbours"
-    if audit["given_up"]:
+    if audit["aborted"]:
         sums += (
-            f"; even without faults {100 * audit['given_up']:.0f} % of the sums are given up, for"
+            f"; even without faults {100 * audit['aborted']:.0f} % of the sums are given up, for"
             " too few neighbours or unequal weights"
         )
     if audit["without_sum"]:
         sums += f"; no sum at all for {_list_names(audit['without_sum'])}"
-    return [("masks", sums), ("rank audit", describe_exposure(audit)), ("it assumes", ASSUMPTIONS)]
+    return [
+        ("secure_aggregation", sums),
+        ("rank audit", describe_exposure(audit)),
+        ("it assumes", ASSUMPTIONS),
+    ]
 
 
 def _list_names(names: Sequence[str]) -> str:

@@ -42,7 +42,7 @@ class RunSummary:
         wall_seconds: float,
         consensus_distance: float | None = None,
         versions: Mapping[str, str] | None = None,
-        control: RunSummary | None = None,
+        local_baseline: RunSummary | None = None,
         reasons: Sequence[str] = (),
     ) -> SummaryDict:
         """Return the content of summary.json.
@@ -51,18 +51,18 @@ class RunSummary:
 
         - rounds: planned rounds; stopped_after: rounds of a run that ended early, else null
         - virtual_seconds: time of the last event
-        - bytes_sent: counted once at the sender, including the cloud and lost frames
-        - frames: sent = delivered + lost; refused frames arrived and were not accepted
-        - refusals: see `SuspicionLedger`
+        - bytes_sent: counted once at the sender, including the cloud and lost messages
+        - messages: sent = delivered + lost; refused messages arrived and were not accepted
+        - refusals: see `SuspicionTracker`
         - metrics: all metrics of the task; metric: the leading one
         - mean: mean of each metric over the twins for which it is defined, null if there is none
         - worst: the twin with the worst test `metric`
-        - liars: the attacks of each scripted liar, only if there are any; mean, worst and control
-          are then those of the other twins
-        - control: see `compare_with_control`, only if there was a control run
-        - ledger: see `TransferLedger`, only with a gate
+        - attackers: the attacks of each scripted attacker, only if there are any; mean, worst and
+          control are then those of the other twins
+        - control: see `compare_with_local_baseline`, only if there was a control run
+        - ledger: see `ExchangeGains`, only with a gate
         - privacy: see `summarize_privacy`, only with differential privacy
-        - masks: see `MaskedSums`, only with masks
+        - masks: see `SecureSums`, only with masks
         - source: the source task, only if there was one
 
         Args:
@@ -95,11 +95,11 @@ class RunSummary:
             "virtual_seconds": round(run_state.now, 6),
             "wall_seconds": round(wall_seconds, 3),
             "bytes_sent": run_state.bytes,
-            "frames": {
-                "sent": run_state.frames_sent,
-                "delivered": run_state.frames_sent - run_state.frames_lost,
-                "lost": run_state.frames_lost,
-                "refused": run_state.frames_refused,
+            "messages": {
+                "sent": run_state.messages_sent,
+                "delivered": run_state.messages_sent - run_state.messages_lost,
+                "lost": run_state.messages_lost,
+                "refused": run_state.messages_refused,
             },
             "refusals": run_state.suspicion.to_list(),
             "degraded": run_state.degraded,
@@ -116,19 +116,20 @@ class RunSummary:
             "consensus_distance": consensus_distance,
             "versions": dict(versions or {}),
         }
-        if run_state.liars:
-            content["liars"] = run_state.liars
-        if run_state.transfer_ledger.has_gate:
-            content["ledger"] = run_state.transfer_ledger.to_dict()
+        if run_state.attackers:
+            content["attackers"] = run_state.attackers
+        if run_state.exchange_gains.has_gate:
+            content["exchange_gains"] = run_state.exchange_gains.to_dict()
         if privacy := summarize_privacy(run_state):
             content["privacy"] = privacy
-        if run_state.plan and "masks" in run_state.plan.facts:
-            content["masks"] = run_state.masked_sums.to_dict()
-        if control:
-            control_twins = {
-                row.name: _summarize_twin(row, metrics) for row in control.last_state.honest_rows
+        if run_state.plan and "secure_aggregation" in run_state.plan.facts:
+            content["secure_aggregation"] = run_state.secure_sums.to_dict()
+        if local_baseline:
+            baseline_twins = {
+                row.name: _summarize_twin(row, metrics)
+                for row in local_baseline.last_state.honest_rows
             }
-            content["control"] = compare_with_control(twins, control_twins, metrics)
+            content["local_baseline"] = compare_with_local_baseline(twins, baseline_twins, metrics)
         source = run_state.plan.facts.get("source") if run_state.plan else None
         if source is not None:
             content["source"] = source
@@ -141,14 +142,14 @@ def read_metrics(document: Mapping[str, Any]) -> MetricSet:
     return MetricSet.from_list(document["metrics"])
 
 
-def compare_with_control(
-    twins: Mapping[str, SummaryDict], control: Mapping[str, SummaryDict], metrics: MetricSet
+def compare_with_local_baseline(
+    twins: Mapping[str, SummaryDict], local_baseline: Mapping[str, SummaryDict], metrics: MetricSet
 ) -> SummaryDict:
     """Compare each twin with the same twin of the run without exchange, on the test set.
 
     Args:
         twins: twin -> its summary, with exchange
-        control: twin -> its summary, without exchange
+        local_baseline: twin -> its summary, without exchange
         metrics: all metrics of the task
 
     Returns:
@@ -159,14 +160,14 @@ def compare_with_control(
     differences = {
         key: [
             with_exchange - without
-            for name in sorted(twins.keys() & control.keys())
+            for name in sorted(twins.keys() & local_baseline.keys())
             if (with_exchange := twins[name]["test"].get(key)) is not None
-            and (without := control[name]["test"].get(key)) is not None
+            and (without := local_baseline[name]["test"].get(key)) is not None
         ]
         for key in metrics.keys
     }
     return {
-        "mean": average_metrics([twin["test"] for twin in control.values()], metrics),
+        "mean": average_metrics([twin["test"] for twin in local_baseline.values()], metrics),
         "margin": {key: fmean(values) if values else None for key, values in differences.items()},
         "interval": {
             key: compute_confidence_interval(values) for key, values in differences.items()

@@ -6,7 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pftl.events import FrameRefused, UpdateRefused
+from p2pftl.events import MessageRefused, UpdateRefused
 from p2pftl.protocol.security.update_filter import OUTLYING
 from p2pftl.protocol.transport.messages import DISHONEST_CODES
 from p2pftl.results.formatting import format_count
@@ -18,7 +18,7 @@ MAX_NAMES = 4
 
 @dataclass(slots=True)
 class Refusals:
-    """The frames of one sender that were refused for one reason.
+    """The messages of one sender that were refused for one reason.
 
     Attributes:
         first: time of the first, virtual s
@@ -33,31 +33,31 @@ class Refusals:
     receivers: set[str] = field(default_factory=set)
 
 
-class SuspicionLedger:
-    """Counts refusals that speak against their sender; late and repeated frames do not.
+class SuspicionTracker:
+    """Counts refusals that speak against their sender; late and repeated messages do not.
 
-    A sender is suspected after one frame that an honest twin never sends, or after the screen
+    A sender is suspected after one message that an honest twin never sends, or after the screen
     refused its models of ROUNDS_FOR_SUSPICION rounds. Models that are merely unlike the others do
     not count: a twin with rare data can send these in every round.
 
     Attributes:
-        refusals: sender -> reason -> the refused frames
+        refusals: sender -> reason -> the refused messages
         suspects: senders that are suspected
     """
 
     def __init__(self) -> None:
         self.refusals: defaultdict[str, dict[str, Refusals]] = defaultdict(dict)
         self.suspects: set[str] = set()
-        self._screened_rounds: defaultdict[str, set[int]] = defaultdict(set)
+        self._filtered_rounds: defaultdict[str, set[int]] = defaultdict(set)
 
-    def has_seen(self, event: FrameRefused | UpdateRefused) -> bool:
+    def has_seen(self, event: MessageRefused | UpdateRefused) -> bool:
         """Return whether the sender was refused for this reason before."""
         return _describe_reason(event) in self.refusals.get(event.sender, ())
 
-    def add_refusal(self, event: FrameRefused | UpdateRefused) -> bool:
+    def add_refusal(self, event: MessageRefused | UpdateRefused) -> bool:
         """Count a refusal, and return whether it makes its sender a suspect."""
         if isinstance(event, UpdateRefused):
-            rounds = self._screened_rounds[event.sender]
+            rounds = self._filtered_rounds[event.sender]
             if event.reason != OUTLYING:
                 rounds.add(event.round)
             suspected = len(rounds) >= ROUNDS_FOR_SUSPICION
@@ -76,14 +76,14 @@ class SuspicionLedger:
         return True
 
     def describe_suspect(self, sender: str) -> str:
-        """Say who refused how many frames of a suspect, and the most frequent reason."""
+        """Say who refused how many messages of a suspect, and the most frequent reason."""
         by_reason = self.refusals[sender]
         receivers = {name for refusals in by_reason.values() for name in refusals.receivers}
         count = sum(refusals.count for refusals in by_reason.values())
         reason = max(by_reason, key=lambda reason: by_reason[reason].count)
         return (
             f"{sender} is suspected of lying: {abbreviate_names(receivers)} refused"
-            f" {format_count(count, 'frame')}, {'mostly ' if len(by_reason) > 1 else ''}because:"
+            f" {format_count(count, 'message')}, {'mostly ' if len(by_reason) > 1 else ''}because:"
             f" {reason}"
         )
 
@@ -94,7 +94,7 @@ class SuspicionLedger:
                 "sender": sender,
                 "suspected": sender in self.suspects,
                 "reason": reason,
-                "frames": refusals.count,
+                "messages": refusals.count,
                 "by": sorted(refusals.receivers),
                 "first": round(refusals.first, 6),
                 "last": round(refusals.last, 6),
@@ -104,8 +104,8 @@ class SuspicionLedger:
         ]
 
 
-def _describe_reason(event: FrameRefused | UpdateRefused) -> str:
-    return f"{event.reason} ({event.code})" if isinstance(event, FrameRefused) else event.reason
+def _describe_reason(event: MessageRefused | UpdateRefused) -> str:
+    return f"{event.reason} ({event.code})" if isinstance(event, MessageRefused) else event.reason
 
 
 def abbreviate_names(names: set[str]) -> str:

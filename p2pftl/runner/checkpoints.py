@@ -28,7 +28,7 @@ from p2pftl.simulation.interfaces import Swarm
 MAX_COST = 0.02  # largest share of a run's time that checkpoints take
 CHANGEABLE_KEYS = (
     "checkpoint",
-    "control",
+    "local_baseline",
     "models",
     "previews",
     "rounds",
@@ -204,7 +204,9 @@ def is_complete(folder: Path, scenario: Scenario) -> bool:
         document = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
-    if not isinstance(document, dict) or (scenario.control and "control" not in document):
+    if not isinstance(document, dict) or (
+        scenario.local_baseline and "local_baseline" not in document
+    ):
         return False
     stop = scenario.stop and asdict(scenario.stop)
     if document.get("stopped_after") and _read_scenario(folder)["stop"] != stop:

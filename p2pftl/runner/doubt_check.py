@@ -1,4 +1,4 @@
-"""Checks whether liars put the result of a run in doubt."""
+"""Checks whether attackers put the result of a run in doubt."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from p2pftl import events
-from p2pftl.attacks.interfaces import ScriptedAttack, list_liars
+from p2pftl.attacks.interfaces import ScriptedAttack, list_attackers
 from p2pftl.results.formatting import format_count
-from p2pftl.results.suspicion import SuspicionLedger, abbreviate_names
+from p2pftl.results.suspicion import SuspicionTracker, abbreviate_names
 from p2pftl.strategies.robust import RobustAggregator
 from p2pftl.world.topology import CLOUD
 
@@ -16,9 +16,9 @@ from p2pftl.world.topology import CLOUD
 class DoubtCheck:
     """Event sink that finds unscripted suspects, and scripted lies that no rule stood against.
 
-    A suspect that the scenario did not script is either a liar, whose other lies may have passed,
-    or an honest twin whose data were left out. Of scripted liars the run knows every lie, also
-    those that no twin can see.
+    A suspect that the scenario did not script is either an attacker, whose other lies may have
+    passed, or an honest twin whose data were left out. Of scripted attackers the run knows every
+    lie, also those that no twin can see.
 
     Args:
         attacks: the scripted attacks
@@ -33,30 +33,30 @@ class DoubtCheck:
         attacks: Sequence[ScriptedAttack],
         aggregator: object,
         cloud_rule: object,
-        suspicion: SuspicionLedger,
+        suspicion: SuspicionTracker,
         *,
         distils: bool = False,
     ) -> None:
         self._distils = distils
-        self._attacks, self._liars = attacks, list_liars(attacks)
+        self._attacks, self._attackers = attacks, list_attackers(attacks)
         self._aggregator, self._cloud_rule, self._suspicion = aggregator, cloud_rule, suspicion
-        self._lying_rounds: set[tuple[str, int]] = set()
-        self._heard_rounds: dict[tuple[str, str], int] = {}  # by receiver and liar
-        self._screened: Counter[str] = Counter()  # by receiver, since its last merge
-        self._merged_lies: Counter[str] = Counter()  # by liar
+        self._attack_rounds: set[tuple[str, int]] = set()
+        self._heard_rounds: dict[tuple[str, str], int] = {}  # by receiver and attacker
+        self._filtered: Counter[str] = Counter()  # by receiver, since its last merge
+        self._merged_attacks: Counter[str] = Counter()  # by attacker
         self._receivers: set[str] = set()
 
     def __call__(self, event: events.Event) -> None:
         if not self._attacks:
             return
-        if isinstance(event, events.FitStarted):
+        if isinstance(event, events.TrainingStarted):
             if any(event.twin in item.twins and item.is_active(event.t) for item in self._attacks):
-                self._lying_rounds.add((event.twin, event.round))
-        elif isinstance(event, events.FrameHeard) and event.sender in self._liars:
+                self._attack_rounds.add((event.twin, event.round))
+        elif isinstance(event, events.MessageReceived) and event.sender in self._attackers:
             self._heard_rounds[event.twin, event.sender] = event.round
         elif isinstance(event, events.UpdateRefused):
-            self._screened[event.twin] += 1
-        elif isinstance(event, events.Merged) and event.twin not in self._liars:
+            self._filtered[event.twin] += 1
+        elif isinstance(event, events.Merged) and event.twin not in self._attackers:
             self._check_merge(event.twin, event.weights, self._aggregator, len(event.weights))
         elif isinstance(event, events.CloudMerged):
             weights = {name: event.figures.get(f"weight_{name}", 1.0) for name in event.twins}
@@ -65,28 +65,28 @@ class DoubtCheck:
     def _check_merge(
         self, receiver: str, weights: Mapping[str, float], rule: object, neighbours: int
     ) -> None:
-        screened = self._screened.pop(receiver, 0)
+        filtered = self._filtered.pop(receiver, 0)
         lying = [
             name
             for name in weights
-            if (name, self._heard_rounds.get((receiver, name))) in self._lying_rounds
+            if (name, self._heard_rounds.get((receiver, name))) in self._attack_rounds
         ]
         if self._distils and receiver != CLOUD:
             rule, weights = None, dict.fromkeys(weights, 1.0)
-        if isinstance(rule, RobustAggregator) and len(lying) <= rule.discount_liars(
-            screened
-        ).count_tolerated_liars(neighbours):
+        if isinstance(rule, RobustAggregator) and len(lying) <= rule.discount_attackers(
+            filtered
+        ).count_tolerated_attackers(neighbours):
             return
         if merged := [name for name in lying if weights[name] > 0]:
-            self._merged_lies.update(merged)
+            self._merged_attacks.update(merged)
             self._receivers.add(receiver)
 
     @property
     def reasons(self) -> list[str]:
         """One line for each unscripted suspect, and one if scripted lies were merged."""
-        suspects = sorted(self._suspicion.suspects - self._liars)
+        suspects = sorted(self._suspicion.suspects - self._attackers)
         reasons = [self._suspicion.describe_suspect(name) for name in suspects]
-        if lies := self._merged_lies:
+        if lies := self._merged_attacks:
             reasons.append(
                 f"{abbreviate_names(self._receivers)} merged"
                 f" {format_count(lies.total(), 'lie')} of {abbreviate_names(set(lies))}, more than"

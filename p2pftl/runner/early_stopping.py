@@ -30,7 +30,7 @@ class EarlyStopping:
         self._running: set[str] = set()
         self._awaited: set[str] = set()  # twins that were not evaluated since the last comparison
         self._scores: dict[str, float] = {}
-        self._liars: Collection[str] = ()  # scripted ones; their scores do not count
+        self._attackers: Collection[str] = ()  # scripted ones; their scores do not count
         self._best: float | None = None
         self._evaluations = 0  # since the best
         self._completed = 0  # largest number of rounds that a twin has completed
@@ -39,13 +39,13 @@ class EarlyStopping:
     def __call__(self, event: Event) -> None:
         self._now = max(self._now, event.t)
         if isinstance(event, events.RunPlanned):
-            self._liars = event.facts.get("attacks", ())
+            self._attackers = event.facts.get("attacks", ())
         elif isinstance(event, events.TwinReady):
             self._running.add(event.twin)
             self._awaited.add(event.twin)
         elif isinstance(event, events.Scored) and event.split == "validation":
             value = event.metrics.get(self.stop.metric)
-            if value is not None and math.isfinite(value) and event.twin not in self._liars:
+            if value is not None and math.isfinite(value) and event.twin not in self._attackers:
                 self._scores[event.twin] = value
         elif isinstance(event, events.RoundDone):
             self._completed = max(self._completed, event.round + 1)

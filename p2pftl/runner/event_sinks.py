@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from p2pftl.events import Event, FitRejected, RunFinished, SinkPolicy
+from p2pftl.events import Event, RunFinished, SinkPolicy, TrainingRejected
 from p2pftl.policy_files import locate_error
 from p2pftl.results.record import EventRecorder
 
@@ -90,12 +90,12 @@ def check_sinks(sinks: Sequence[SinkPolicy]) -> None:
             sink.check()
 
 
-class DivergedFits:
+class DivergedRounds:
     """Collects the fits that diverged; a run with such fits is degraded."""
 
     def __init__(self) -> None:
         self.fits: list[str] = []
 
     def __call__(self, event: Event) -> None:
-        if isinstance(event, FitRejected):
+        if isinstance(event, TrainingRejected):
             self.fits.append(f"a fit of {event.twin} diverged and was thrown away")

@@ -8,15 +8,15 @@ from collections.abc import Mapping, Sequence, Set
 from p2pftl import codes
 from p2pftl.events import (
     Event,
-    FrameHeard,
-    FrameRefused,
-    FrameSent,
+    MessageReceived,
+    MessageRefused,
+    MessageSent,
     RunPlanned,
-    SumGivenUp,
-    SumUnmasked,
+    SecureSumAborted,
+    SecureSumCompleted,
 )
 from p2pftl.results.formatting import format_count
-from p2pftl.results.secure_aggregation import MaskedSums
+from p2pftl.results.secure_aggregation import SecureSums
 from p2pftl.world.incidents import DeviceFault, Incident
 from p2pftl.world.topology import CLOUD
 
@@ -24,31 +24,31 @@ LATE = codes.LATE_MESSAGE
 HARMLESS = (
     codes.DUPLICATE_MESSAGE,
     codes.OLD_INCARNATION,
-)  # duplicates, and frames from before a revival
-# The exchange of a participant failed if it refused this share of the frames that arrived, ...
+)  # duplicates, and messages from before a revival
+# The exchange of a participant failed if it refused this share of the messages that arrived, ...
 FAILED_SHARE = 0.9
 FAILED_TAIL = 0.5  # ... or this share since it accepted the last one.
 MAX_NAMES = 4
 
 
 class ExchangeCheck:
-    """Event sink that finds participants which refused nearly all frames.
+    """Event sink that finds participants which refused nearly all messages.
 
-    Frames that a link lost, a sender withheld or a gate rejected do not count, because the scenario
-    asked for that. A late frame counts if its receiver waited for it and accepted no other one. It
-    does not count if an incident affects its sender or receiver, or if some frames were lost and
-    others accepted: a twin that waits for a lost frame is late itself.
+    Messages that a link lost, a sender withheld or a gate rejected do not count, because the
+    scenario asked for that. A late message counts if its receiver waited for it and accepted no
+    other one. It does not count if an incident affects its sender or receiver, or if some messages
+    were lost and others accepted: a twin that waits for a lost message is late itself.
 
     Args:
-        lockstep: whether twins wait for each other's frames
+        lockstep: whether twins wait for each other's messages
         incidents: the scripted incidents
-        liars: twins with a scripted attack; what they send or refuse does not count
+        attackers: twins with a scripted attack; what they send or refuse does not count
     """
 
     def __init__(
-        self, *, lockstep: bool, incidents: Sequence[Incident], liars: Set[str] = frozenset()
+        self, *, lockstep: bool, incidents: Sequence[Incident], attackers: Set[str] = frozenset()
     ) -> None:
-        self._lockstep, self._liars = lockstep, liars
+        self._lockstep, self._attackers = lockstep, attackers
         self._disturbed = {
             name
             for incident in incidents
@@ -56,32 +56,32 @@ class ExchangeCheck:
             for name in incident.participants()
         }
         self._last_round = 0
-        self._last_frames = 0
+        self._last_messages = 0
         self._any_lost = False
-        self._sums = MaskedSums()
+        self._sums = SecureSums()
         self._accepted: Counter[str] = Counter()
         self._refused_since: Counter[str] = Counter()
-        # receiver -> reason -> number of frames
+        # receiver -> reason -> number of messages
         self._refused: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._late: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._unawaited: defaultdict[str, Counter[str]] = defaultdict(Counter)
 
     def __call__(self, event: Event) -> None:
-        if isinstance(event, FrameHeard):
+        if isinstance(event, MessageReceived):
             self._accepted[event.twin] += 1
             self._refused_since[event.twin] = 0
-        elif isinstance(event, FrameRefused) and event.code not in HARMLESS:
-            if self._liars.isdisjoint((event.sender, event.twin)):
+        elif isinstance(event, MessageRefused) and event.code not in HARMLESS:
+            if self._attackers.isdisjoint((event.sender, event.twin)):
                 self._add_refusal(event)
-        elif isinstance(event, FrameSent):
+        elif isinstance(event, MessageSent):
             self._any_lost = self._any_lost or event.arrives is None
-            self._last_frames += event.round == self._last_round and event.arrives is not None
-        elif isinstance(event, SumUnmasked | SumGivenUp):
+            self._last_messages += event.round == self._last_round and event.arrives is not None
+        elif isinstance(event, SecureSumCompleted | SecureSumAborted):
             self._sums.add(event)
         elif isinstance(event, RunPlanned):
             self._last_round = event.rounds - 1
 
-    def _add_refusal(self, event: FrameRefused) -> None:
+    def _add_refusal(self, event: MessageRefused) -> None:
         reason = f"{event.reason} ({event.code})"
         if event.code != LATE:
             self._refused[event.twin][reason] += 1
@@ -96,18 +96,18 @@ class ExchangeCheck:
 
     @property
     def reasons(self) -> list[str]:
-        """One line if the exchange failed: for which participants, how many frames, and why."""
+        """One line if the exchange failed: for which participants, how many messages, and why."""
         failed = {
             name: refused for name, refused in self._refused.items() if self._has_failed(name)
         }
         if not (self._any_lost and self._accepted.total()):
             failed |= {name: late for name, late in self._late.items() if not self._accepted[name]}
-        # without lockstep, the frames of the last round may arrive after their receivers' end
+        # without lockstep, the messages of the last round may arrive after their receivers' end
         unawaited = sum(late.total() for late in self._unawaited.values())
-        if not self._accepted.total() and unawaited > self._last_frames:
+        if not self._accepted.total() and unawaited > self._last_messages:
             failed |= self._unawaited
-        given_up = self._sums.given_up.total()
-        if given_up and given_up >= FAILED_SHARE * (given_up + self._sums.unmasked):
+        aborted = self._sums.aborted.total()
+        if aborted and aborted >= FAILED_SHARE * (aborted + self._sums.completed):
             return [f"{self._sums.describe()}; try a longer pace.deadline or a smaller masks.k"]
         return [_describe_failure(failed)] if failed else []
 
@@ -128,6 +128,7 @@ def _describe_failure(failed: Mapping[str, Counter[str]]) -> str:
     (reason, _), *others = reasons.most_common(2)
     return (
         f"{who} could use next to nothing that others sent:"
-        f" {format_count(reasons.total(), 'frame')} refused, {'mostly ' if others else ''}because:"
+        f" {format_count(reasons.total(), 'message')} refused,"
+        f" {'mostly ' if others else ''}because:"
         f" {reason}"
     )

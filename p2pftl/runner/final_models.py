@@ -12,7 +12,7 @@ import numpy as np
 
 from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
-from p2pftl.attacks.interfaces import list_liars
+from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.errors import CheckpointError
 from p2pftl.learning.config import CustomModelSpec
 from p2pftl.params import Ranges, Vector, gather_ranges
@@ -23,9 +23,9 @@ from p2pftl.simulation.checkpoint_store import DISK_FULL
 from p2pftl.simulation.interfaces import Swarm
 from p2pftl.strategies.knowledge.policies import (
     CONTROL_PREFIX,
-    DISCRIMINANT_PREFIX,
     EXPERTS_PREFIX,
     EXTENSION_PREFIXES,
+    LDA_PREFIX,
     PROTOTYPES_PREFIX,
     PROXY_PREFIX,
     StatisticsHead,
@@ -63,8 +63,8 @@ def save_final_models(
 
     Returns:
         The consensus distance (1/n) sum_i |x_i - mean|^2 of the shared parameters, not counting
-        class statistics, control variates and scripted liars; None if there is no twin or nothing
-        is shared.
+        class statistics, control variates and scripted attackers; None if there is no twin or
+        nothing is shared.
 
     Raises:
         CheckpointError: E509, if a file cannot be written; the others stay as they are
@@ -73,10 +73,10 @@ def save_final_models(
     is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
     probe = partial(record_answers, plan.scenario.task, _get_data_shape(plan))
     distance = _ConsensusDistance(_find_compared_ranges(plan))
-    liars = list_liars(plan.scenario.attacks)
+    attackers = list_attackers(plan.scenario.attacks)
     for twin in living:
         vector = swarm.vector(twin)
-        if twin not in liars:
+        if twin not in attackers:
             distance.add(vector)
         if not saved_names:
             continue
@@ -100,7 +100,7 @@ def _find_compared_ranges(plan: Plan) -> Ranges:
     compared = (
         name
         for name in last_round.shared
-        if not name.startswith((PROTOTYPES_PREFIX, DISCRIMINANT_PREFIX, CONTROL_PREFIX))
+        if not name.startswith((PROTOTYPES_PREFIX, LDA_PREFIX, CONTROL_PREFIX))
     )
     return plan.layout.ranges(compared)
 

@@ -134,7 +134,7 @@ def _list_caveats(plan: Plan) -> list[str]:
             scenario.knowledge, Experts
         ),
         "scores on the site's own patients added its class prior, which is not in this file": (
-            scenario.fit.own_prior
+            scenario.training.own_prior
         ),
         "the run computed in bfloat16": plan.compute.precision == "bf16",
     }

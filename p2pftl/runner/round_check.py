@@ -11,14 +11,14 @@ from p2pftl.results.suspicion import abbreviate_names
 class RoundCheck:
     """Event sink that notices when more twins lie about their round than the witnesses stand.
 
-    Without liars the first twin in a round has finished the one before. This needs no script.
+    Without attackers the first twin in a round has finished the one before. This needs no script.
 
     Args:
-        liars: the scripted liars; what they skip does not count
+        attackers: the scripted attackers; what they skip does not count
     """
 
-    def __init__(self, liars: Set[str]) -> None:
-        self._liars = liars
+    def __init__(self, attackers: Set[str]) -> None:
+        self._attackers = attackers
         self._completed = 0  # rounds that were finished one after the other, by any twins
         self._misled: set[str] = set()
 
@@ -27,7 +27,7 @@ class RoundCheck:
             return
         if event.round == self._completed:
             self._completed += 1
-        elif event.round > self._completed and event.twin not in self._liars:
+        elif event.round > self._completed and event.twin not in self._attackers:
             self._misled.add(event.twin)
 
     @property

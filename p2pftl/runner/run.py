@@ -32,7 +32,7 @@ from p2pftl.runner.checkpoints import (
 )
 from p2pftl.runner.event_sinks import EventSink, OpenedSink, check_sinks
 from p2pftl.runner.run_folder import (
-    CONTROL_FOLDER,
+    LOCAL_BASELINE_FOLDER,
     PREVIEWS_FOLDER,
     SCENARIO_FILE,
     SINKS_FOLDER,
@@ -248,11 +248,11 @@ class _ScenarioRun:
                     self.view.show_status("reading the scenario's data")
                     federation = self.federation or build_federation(self.scenario)
                     _check_key_files(federation)  # before the data, which may take long
-                outcome, control = self._run_passes(self._make_plan(federation))
+                outcome, local_baseline = self._run_passes(self._make_plan(federation))
             return _write_run_report(
                 self.folder.path,
                 outcome,
-                control,
+                local_baseline,
                 self.executor,
                 outcome.earlier_seconds + time.monotonic() - started,
                 self.line_prefix,
@@ -340,19 +340,19 @@ class _ScenarioRun:
             logs.close()
         except P2pftlError as error:
             outcome.notes.append(str(error))
-        if not (self.scenario.control and outcome.ran_to_end):
+        if not (self.scenario.local_baseline and outcome.ran_to_end):
             return outcome, None
         self.view.show_status("the same twins once more, without any exchange")
         second = replace(
             first,
             plan=plan.without_exchange(),
-            folder=self.folder.path / CONTROL_FOLDER,
+            folder=self.folder.path / LOCAL_BASELINE_FOLDER,
             previews=None,
         )
-        control = second.run([_ControlProgress(self.view, self.scenario.rounds)])
-        if control.ran_to_end:
-            return outcome, control
-        outcome.error = control.error
+        local_baseline = second.run([_BaselineProgress(self.view, self.scenario.rounds)])
+        if local_baseline.ran_to_end:
+            return outcome, local_baseline
+        outcome.error = local_baseline.error
         outcome.notes.append("the same twins without any exchange have not come to an end")
         return outcome, None
 
@@ -366,7 +366,7 @@ def _create_metric_sinks(executor: str) -> list[EventSink]:
     return [RayMetrics()]
 
 
-class _ControlProgress:
+class _BaselineProgress:
     """Shows the progress of the pass without exchange in one line."""
 
     def __init__(self, view: RunDisplay, rounds: int) -> None:
@@ -418,7 +418,7 @@ def _start_swarm(
 def _write_run_report(
     folder: Path,
     outcome: PassOutcome,
-    control: PassOutcome | None,
+    local_baseline: PassOutcome | None,
     executor: str,
     wall_seconds: float,
     line_prefix: str,
@@ -436,7 +436,7 @@ def _write_run_report(
         wall_seconds=wall_seconds,
         consensus_distance=outcome.consensus,
         versions=_collect_versions(),
-        control=control.summary if control else None,
+        local_baseline=local_baseline.summary if local_baseline else None,
         reasons=outcome.reasons,
     )
     try:
@@ -455,8 +455,8 @@ def _format_closing_lines(
     document: dict[str, Any], page: Path, outcome: PassOutcome
 ) -> Iterator[str]:
     kind = "synthetic test" if document["synthetic"] else "test"
-    whose = " of the honest twins" if document.get("liars") else ""
-    margins = (document.get("control") or {}).get("margin", {})
+    whose = " of the honest twins" if document.get("attackers") else ""
+    margins = (document.get("local_baseline") or {}).get("margin", {})
     for metric in summary.read_metrics(document).leading_on_all_tests:
         value, margin = document["mean"].get(metric.key), margins.get(metric.key)
         if value is not None:
@@ -465,8 +465,8 @@ def _format_closing_lines(
     yield from _describe_recoveries(page.parent, outcome)
     if "privacy" in document:
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
-    if "masks" in document:
-        yield f"masks {outcome.summary.last_state.masked_sums.describe()}"
+    if "secure_aggregation" in document:
+        yield f"masks {outcome.summary.last_state.secure_sums.describe()}"
     yield f"digest {outcome.digest}"
     yield f"report {page}"
     if outcome.status != "done":
@@ -487,7 +487,7 @@ def _describe_recoveries(folder: Path, outcome: PassOutcome) -> list[str]:
     from p2pftl.results.recovery import list_recoveries
 
     plan = outcome.summary.last_state.plan
-    if plan is None or "trust" not in plan.facts:
+    if plan is None or "recovery" not in plan.facts:
         return []
     past = history.build_history(record.read_events(folder / record.EVENTS_FILE))
     return [recovery.describe() for recovery in list_recoveries(past)]
@@ -520,7 +520,11 @@ def show_plan(scenario: Scenario) -> int:
         federation = replace(federation, source_facts=source.facts())
     plan = add_network(federation)
     packing = plan.pack_processes(count_usable_cores()).reason
-    screen = "models are screened" if scenario.screen and not scenario.masks else "no screen"
+    screen = (
+        "models are screened"
+        if scenario.update_filter and not scenario.secure_aggregation
+        else "no screen"
+    )
     security = f"{scenario.security.describe()}; {screen}"
     print_plan(create_planned_event(plan), packing=packing, security=security)
     return DONE

@@ -22,7 +22,7 @@ KEYS_FILE = "keys"
 
 
 def create_run_keys(state: Path, names: Sequence[str], given: Path | None) -> KeyStore:
-    """Return the keys of a new run, and save them: its checkpoints hold frames signed with them.
+    """Return the keys of a new run, and save them: its checkpoints hold messages signed with them.
 
     Args:
         state: folder of the run's checkpoints

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from p2pftl.attacks.interfaces import list_liars
+from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.errors import P2pftlError
 from p2pftl.events import RunFinished, RunPlanned
 from p2pftl.params import Vector
@@ -23,7 +23,7 @@ from p2pftl.runner.checkpoints import (
 )
 from p2pftl.runner.doubt_check import DoubtCheck
 from p2pftl.runner.early_stopping import EarlyStopping
-from p2pftl.runner.event_sinks import DivergedFits, EventDispatcher, EventSink
+from p2pftl.runner.event_sinks import DivergedRounds, EventDispatcher, EventSink
 from p2pftl.runner.exchange_check import ExchangeCheck
 from p2pftl.runner.final_models import find_pretrained_constants, save_final_models
 from p2pftl.runner.model_card import complete_cards, describe_models
@@ -176,8 +176,8 @@ class RunPass:
         given = plan.scenario.security.keys
         keys = load_run_keys(folder, given) if point else create_run_keys(folder, plan.names, given)
         factory = plan.make_participant_factory(self.previews, keys, on_cluster=self.on_cluster)
-        if factory.settings.seal:
-            self.show_status("frames are sealed")
+        if factory.settings.encrypt:
+            self.show_status("messages are encrypted")
         first_steps = self.swarm.start(
             replace(factory, ledgers=folder.with_name(PRIVACY_FOLDER)),
             workers,
@@ -266,11 +266,11 @@ class _RunFlaws:
 
     def __init__(self, plan: Plan, state: RunState) -> None:
         scenario = plan.scenario
-        self._diverged = DivergedFits()
+        self._diverged = DivergedRounds()
         self._exchange = ExchangeCheck(
             lockstep=plan.settings.pace.lockstep,
             incidents=plan.world.incidents,
-            liars=list_liars(scenario.attacks),
+            attackers=list_attackers(scenario.attacks),
         )
         self._doubts = DoubtCheck(
             scenario.attacks,
@@ -279,7 +279,7 @@ class _RunFlaws:
             state.suspicion,
             distils=scenario.knowledge is not None,
         )
-        self._skips = RoundCheck(list_liars(scenario.attacks))
+        self._skips = RoundCheck(list_attackers(scenario.attacks))
         self.state = state
         self.sinks: list[EventSink] = [self._diverged, self._exchange, self._doubts, self._skips]
         self.conductor: Conductor | None = None

@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
-from p2pftl.attacks.interfaces import list_liars
+from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.data.cohort import Sample
 from p2pftl.errors import P2pftlError, ScenarioError, UsageError, suggest_name
 from p2pftl.params import Vector
@@ -190,8 +190,8 @@ class SourceStage:
         file = folder / START_WEIGHTS_FOLDER / f"{self.task.model}-{digest}.safetensors"
         if file.is_file():
             return file
-        liars = list_liars(self.scenario.attacks)
-        model = _load_source_model(folder / MODELS_FOLDER, self.task.model, liars)
+        attackers = list_attackers(self.scenario.attacks)
+        model = _load_source_model(folder / MODELS_FOLDER, self.task.model, attackers)
         if missing := [name for name in names if name not in model]:
             more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
             problem = (
@@ -264,7 +264,7 @@ def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
 
 
 def _load_source_model(
-    folder: Path, model: str, liars: Collection[str] = ()
+    folder: Path, model: str, attackers: Collection[str] = ()
 ) -> Mapping[str, Vector]:
     """Return the final model of one twin, or the mean over all twins that have one.
 
@@ -273,7 +273,7 @@ def _load_source_model(
     Args:
         folder: folder of the models
         model: name of the twin, or "mean"
-        liars: scripted liars, whose models are no part of the mean
+        attackers: scripted attackers, whose models are no part of the mean
 
     Raises:
         UsageError: E619, if there is no such model
@@ -291,7 +291,7 @@ def _load_source_model(
             )
         tensors: dict[str, Vector] = load_file(file)
         return tensors
-    files = sorted(file for file in folder.glob("*.safetensors") if file.stem not in liars)
+    files = sorted(file for file in folder.glob("*.safetensors") if file.stem not in attackers)
     if not files:
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,

@@ -144,16 +144,16 @@ class Federation:
             partners=scenario.partners,
             knowledge=scenario.knowledge,
             gate=scenario.gate,
-            screen=scenario.screen,
+            update_filter=scenario.update_filter,
             cloud=CloudSettings(cloud.every, cloud.wait, cloud.deadline) if cloud else None,
             evaluate=scenario.evaluate.every,
-            seconds_per_sample=scenario.fit.seconds_per_sample,
+            seconds_per_sample=scenario.training.seconds_per_sample,
             save_predictions=self._saves_predictions(),
             metrics=scenario.measured,
             # no noise covers the validation patients, which would choose the best model
             keep_best=scenario.models != "none" and scenario.privacy is None,
             fine_tune=scenario.fine_tune,
-            masks=scenario.masks,
+            secure_aggregation=scenario.secure_aggregation,
             saved_every=scenario.checkpoint.every,
             max_samples={name: studies * len(shard.train) for name, shard in self.shards.items()},
         )
@@ -298,7 +298,7 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
         )
     exchanges = not isinstance(scenario.partners, NoPartners) or scenario.cloud is not None
     if not exchanges:
-        scenario = replace(scenario, masks=None)
+        scenario = replace(scenario, secure_aggregation=None)
     knowledge: Any = scenario.knowledge
     if exchanges or not has_extra_parameters(scenario.knowledge):
         return scenario

@@ -54,7 +54,7 @@ def load_scenario(
 
     Args:
         path: path of the file
-        overrides: changes such as "fit.lr=0.1", applied after those of the variant
+        overrides: changes such as "training.lr=0.1", applied after those of the variant
         variant: name of the variant to return, None for the scenario itself
         skip_source_task: do not load and check the source task of the scenario
         document: content to take instead of the file's; the file need not exist then

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pftl import codes
-from p2pftl.attacks.interfaces import ScriptedAttack, list_liars, list_triggers
+from p2pftl.attacks.interfaces import ScriptedAttack, list_attackers, list_triggers
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
 from p2pftl.data.previews import write_preview
@@ -27,14 +27,14 @@ from p2pftl.policy_files import PolicyFile
 from p2pftl.protocol.cloud import Cloud
 from p2pftl.protocol.cloud_interfaces import Coordinator
 from p2pftl.protocol.event_queue import Participant
-from p2pftl.protocol.privacy_budget import PrivacyLedger
+from p2pftl.protocol.privacy_budget import PrivacyBudget
 from p2pftl.protocol.security.keys import KeyStore
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.scanner.simulator.faults import affects_images
 from p2pftl.scenario.checks.devices import convert_device_faults
 from p2pftl.scenario.privacy import TwinPrivacy
 from p2pftl.scenario.schema import DeviceSection
-from p2pftl.strategies.knowledge.policies import ClosedForm, extend_transfer
+from p2pftl.strategies.knowledge.policies import Fed3R, extend_transfer
 from p2pftl.synthetic.study_stream import Arrivals
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy, TwinSetup
 from p2pftl.world.topology import CLOUD
@@ -139,7 +139,7 @@ class ParticipantFactory:
         if self.own_classes or self.permuted_twins:
             return False
         knowledge = self.settings.knowledge
-        if isinstance(knowledge, ClosedForm):  # later the cloud's class sums are out of date
+        if isinstance(knowledge, Fed3R):  # later the cloud's class sums are out of date
             return not self.settings.has_exchange(knowledge.rounds)
         transfer = extend_transfer(self.transfer, knowledge)
         plans = [transfer.plan(r, self.layout) for r in range(self.settings.rounds)]
@@ -186,7 +186,7 @@ class ParticipantFactory:
             device_link=self._build_device_link(name, cohorts),
             speed=scanner.speed,
             description=description,
-            privacy=self._build_privacy_ledger(name, task),
+            privacy=self._build_privacy_budget(name, task),
         )
 
     def _read_cohorts(self, name: str) -> dict[str, Any]:
@@ -215,7 +215,7 @@ class ParticipantFactory:
             cohorts["backdoor_test"] = self._make_once(f"backdoor test {test_set}", make_test)
         return cohorts
 
-    def _build_privacy_ledger(self, name: str, task: Task) -> PrivacyLedger | None:
+    def _build_privacy_budget(self, name: str, task: Task) -> PrivacyBudget | None:
         """Return what trains a twin by DP-SGD, None without differential privacy.
 
         Raises:
@@ -225,8 +225,10 @@ class ParticipantFactory:
 
         if name not in self.privacy:
             return None
-        if not isinstance(task, LocalTask) or not task.fit.__module__.startswith("p2pftl."):
-            problem = "the task has a `fit` of its own, to which no noise can be added"
+        if not isinstance(task, LocalTask) or not task.train_locally.__module__.startswith(
+            "p2pftl."
+        ):
+            problem = "the task has a `training` of its own, to which no noise can be added"
             raise ScenarioError(
                 codes.DP_UNSUPPORTED_TASK,
                 problem,
@@ -236,16 +238,16 @@ class ParticipantFactory:
         planned, file = self.privacy[name], None
         if self.ledgers is not None and planned.mechanism.privacy.randomness == "system":
             file = self.ledgers / f"{name}.steps"
-        return PrivacyLedger(task, planned.mechanism, planned.steps_per_crash, file)
+        return PrivacyBudget(task, planned.mechanism, planned.steps_per_crash, file)
 
     def _choose_twin_class(self, name: str, train: Any) -> Callable[..., Participant]:
-        from p2pftl.attacks.attacker_twin import LyingTwin
-        from p2pftl.protocol.secure_twin import MaskedTwin
+        from p2pftl.attacks.attacker_twin import AttackerTwin
+        from p2pftl.protocol.secure_twin import SecureTwin
         from p2pftl.protocol.twin import Twin
 
-        if name not in list_liars(self.attacks):
-            return MaskedTwin if self.settings.masks else Twin
-        return partial(LyingTwin, attacks=self.attacks, train=train, classes=self.num_classes)
+        if name not in list_attackers(self.attacks):
+            return SecureTwin if self.settings.secure_aggregation else Twin
+        return partial(AttackerTwin, attacks=self.attacks, train=train, classes=self.num_classes)
 
     def build_task(self, name: str, cohorts: Mapping[str, Any]) -> Task:
         """Return what a twin learns from its cohorts, by split. Needs torch."""

@@ -22,7 +22,7 @@ from p2pftl.protocol.interfaces import FINGERPRINT_LENGTH, DeviceStatus
 from p2pftl.protocol.messaging import find_round_partners
 from p2pftl.protocol.secure_aggregation.pairwise import MEMBER_FORMAT, NONCE_BYTES
 from p2pftl.protocol.security.keys import KeyStore
-from p2pftl.protocol.transport.messages import MASK_KINDS, FrameHeader, pack_frame_header
+from p2pftl.protocol.transport.messages import SECURE_KINDS, MessageHeader, pack_message_header
 from p2pftl.registry import get_policy_name
 from p2pftl.scenario.checks.attacks import describe_attacks
 from p2pftl.scenario.checks.devices import describe_devices, list_invisible_faults
@@ -30,7 +30,7 @@ from p2pftl.scenario.checks.robustness import describe_robustness
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
 from p2pftl.scenario.privacy import TwinPrivacy, compute_max_epsilon, describe_privacy, plan_privacy
-from p2pftl.scenario.rank_audit import describe_masks
+from p2pftl.scenario.rank_audit import describe_secure_aggregation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.knowledge.policies import (
     extend_transfer,
@@ -84,15 +84,15 @@ class Plan(Federation):
         Args:
             previews: folder for the previews of the report, None for no previews
             keys: keys of the participants, None for new ones
-            on_cluster: whether frames may leave this machine
+            on_cluster: whether messages may leave this machine
         """
         scenario = self.scenario
         # Real images are shown only if the scenario asks for it.
         with_previews = self.catalogue.synthetic if scenario.previews is None else scenario.previews
-        seal = scenario.security.is_sealed(on_cluster=on_cluster)
+        encrypt = scenario.security.is_encrypted(on_cluster=on_cluster)
         return ParticipantFactory(
             files=find_policy_files(replace(scenario, sinks=())),  # sinks stay in this process
-            settings=replace(self.settings, seal=seal),
+            settings=replace(self.settings, encrypt=encrypt),
             world=self.world,
             keys=keys or KeyStore.generate(self.names),
             source=scenario.data.source,
@@ -102,7 +102,7 @@ class Plan(Federation):
             layout=self.layout,
             model=scenario.model,
             compute=self.compute,
-            recipe=scenario.fit,
+            recipe=scenario.training,
             feature_cache=scenario.feature_cache,
             transfer=scenario.transfer,
             coordinator=scenario.cloud.coordinator if scenario.cloud else None,
@@ -165,8 +165,8 @@ class Plan(Federation):
             **({"source": dict(self.source_facts)} if self.source_facts else {}),
             **describe_attacks(scenario),
             **describe_robustness(scenario, self.topology),
-            **describe_masks(self.settings, self.topology, self.shards),
-            **self._describe_trust(),
+            **describe_secure_aggregation(self.settings, self.topology, self.shards),
+            **self._describe_recovery_threshold(),
             **describe_privacy(self.privacy),
             **compute_max_epsilon(
                 scenario, strip_extra_layout(self.layout), self.shards, self.world
@@ -178,42 +178,42 @@ class Plan(Federation):
         rounds, cloud = self.scenario.rounds, self.settings.cloud
         exchanges = rounds - self.scenario.fine_tune
         lockstep = self.settings.pace.lockstep
-        frame_size, header_size = self._measure_frame("update")
-        frames_per_round = self._count_frames_per_round()
+        message_size, header_size = self._measure_message("update")
+        messages_per_round = self._count_messages_per_round()
         transit = 0.0
-        if self.settings.masks:  # the frame above is the announcement
-            frame_size += 8 * self._count_shared(rounds - 1) + 8
-        if frames_per_round:
+        if self.settings.secure_aggregation:  # the message above is the announcement
+            message_size += 8 * self._count_shared(rounds - 1) + 8
+        if messages_per_round:
             transit = max(
-                (self._predict_transit(a, b, frame_size) for a, b in self._list_pairs()),
+                (self._predict_transit(a, b, message_size) for a, b in self._list_pairs()),
                 default=0.0,
             )
-        fit = max(self._predict_fit_time(name) for name in self.topology.names)
-        frames = frames_per_round * exchanges
-        size = frames * frame_size
-        if self.settings.masks:  # four small frames go before each large one
-            view = MEMBER_FORMAT.size * frames_per_round / len(self.topology.names)
-            size += frames * (len(MASK_KINDS) * header_size + NONCE_BYTES + view)
-            frames *= 1 + len(MASK_KINDS)
-            transit += len(MASK_KINDS) * max(
+        training = max(self._predict_training_time(name) for name in self.topology.names)
+        messages = messages_per_round * exchanges
+        size = messages * message_size
+        if self.settings.secure_aggregation:  # four small messages go before each large one
+            view = MEMBER_FORMAT.size * messages_per_round / len(self.topology.names)
+            size += messages * (len(SECURE_KINDS) * header_size + NONCE_BYTES + view)
+            messages *= 1 + len(SECURE_KINDS)
+            transit += len(SECURE_KINDS) * max(
                 self._predict_transit(a, b, header_size) for a, b in self._list_pairs()
             )
-        seconds = fit * rounds + transit * (exchanges if lockstep else 1)
+        seconds = training * rounds + transit * (exchanges if lockstep else 1)
         if cloud:
             uploads = exchanges // cloud.every
-            upload_size, _ = self._measure_frame("upload")
+            upload_size, _ = self._measure_message("upload")
             round_trip = 2 * max(
                 self._predict_transit(name, CLOUD, upload_size) for name in self.topology.names
             )
-            cloud_frames = 2 * uploads * len(self.topology.names)
-            frames, size = frames + cloud_frames, size + cloud_frames * upload_size
+            cloud_messages = 2 * uploads * len(self.topology.names)
+            messages, size = messages + cloud_messages, size + cloud_messages * upload_size
             seconds += uploads * (max(0.0, round_trip - transit) if lockstep else round_trip)
         return {
             "bytes": round(size),
             "virtual_seconds": round(seconds, 3),
-            "frame_bytes": frame_size,
+            "message_bytes": message_size,
             "header_bytes": header_size,
-            "frames": round(frames),
+            "messages": round(messages),
         }
 
     def predict_evaluation_interval(self) -> float:
@@ -221,16 +221,16 @@ class Plan(Federation):
 
         It does not depend on the number of rounds.
         """
-        fit = max(self._predict_fit_time(name) for name in self.topology.names)
-        return fit * self.settings.evaluate
+        training = max(self._predict_training_time(name) for name in self.topology.names)
+        return training * self.settings.evaluate
 
     # ------------------------------------------------------------------ parts of the facts
 
-    def _describe_trust(self) -> dict[str, Any]:
-        limit, device = self.scenario.evaluate.trust, self.scenario.device
+    def _describe_recovery_threshold(self) -> dict[str, Any]:
+        limit, device = self.scenario.evaluate.recovery_threshold, self.scenario.device
         if limit is None or device is None:
             return {}
-        return {"trust": {"limit": limit, "day_s": device.day_s}}
+        return {"recovery": {"limit": limit, "day_s": device.day_s}}
 
     def _describe_model(self) -> dict[str, Any]:
         scenario = self.scenario
@@ -401,15 +401,15 @@ class Plan(Federation):
     def _predict_transit(self, a: str, b: str, size: int) -> float:
         return self.world.min_latency(a, b) + size / self.world.link(a, b).bandwidth
 
-    def _measure_frame(self, kind: str) -> tuple[int, int]:
-        """Return the size of a whole frame of the last round, and of its header alone, in bytes."""
+    def _measure_message(self, kind: str) -> tuple[int, int]:
+        """Return the size of a message of the last round, and of its header alone, in bytes."""
         settings = self.settings
         training_plan = self.transfer.plan(self.scenario.rounds - 1, self.layout)
         shared = self.layout.ranges(training_plan.shared)
         codec = settings.codecs[kind]
         payload = codec.encode(np.zeros(count_elements(shared), np.float32))
         first = self.topology.names[0]
-        header = FrameHeader(
+        header = MessageHeader(
             run=settings.run,
             kind=kind,
             sender=first,
@@ -431,7 +431,7 @@ class Plan(Federation):
             device_status=self._initial_device_status(first),
             sha256=bytes(32),
         )
-        head = len(pack_frame_header(header, payload))
+        head = len(pack_message_header(header, payload))
         return head + payload.nbytes, head
 
     def _initial_device_status(self, name: str) -> DeviceStatus:
@@ -441,20 +441,20 @@ class Plan(Federation):
             (0.0,) * FINGERPRINT_LENGTH, 1.0, "active", self.scanners[name].kernel_group
         )
 
-    def _count_frames_per_round(self) -> float:
-        """Return the number of frames between twins in a round with exchange, on average."""
+    def _count_messages_per_round(self) -> float:
+        """Return the number of messages between twins in a round with exchange, on average."""
         rounds = range(min(self.scenario.rounds - self.scenario.fine_tune, SAMPLED_ROUNDS))
-        frames = sum(
+        messages = sum(
             len(find_round_partners(self.topology, self.settings, name, round)[0])
             for round in rounds
             for name in self.topology.names
         )
-        return frames / len(rounds)
+        return messages / len(rounds)
 
-    def _predict_fit_time(self, name: str) -> float:
+    def _predict_training_time(self, name: str) -> float:
         last_round, images = self.scenario.rounds - 1, len(self.shards[name].train)
         training_plan = self.transfer.plan(last_round, self.layout)
-        samples = samples_seen(self.scenario.fit, training_plan, images)
+        samples = samples_seen(self.scenario.training, training_plan, images)
         if has_extra_parameters(self.scenario.knowledge):
             samples = self.scenario.knowledge.equivalent_samples(samples, images)
         return samples * self.settings.seconds_per_sample / self.scanners[name].speed
@@ -494,7 +494,7 @@ def add_network(
             DataShape(federation.catalogue.classes, scenario.data.source.size, scenario.model),
             scenario.knowledge,
             scenario.compute,
-            scenario.fit,
+            scenario.training,
         )
     )
     devices = (

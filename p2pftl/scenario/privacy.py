@@ -57,10 +57,10 @@ def plan_privacy(
     plans = [scenario.transfer.plan(round, layout) for round in range(scenario.rounds)]
     planned = {}
     for name, shard in shards.items():
-        by_round = [count_steps(len(shard.train), scenario.fit, plan) for plan in plans]
+        by_round = [count_steps(len(shard.train), scenario.training, plan) for plan in plans]
         per_crash = scenario.checkpoint.every * max(by_round)
         steps = sum(by_round) + per_crash * len(world.crashes(name))
-        mechanism = _choose_mechanism(scenario.privacy, name, shard, scenario.fit.batch, steps)
+        mechanism = _choose_mechanism(scenario.privacy, name, shard, scenario.training.batch, steps)
         if not mechanism.allows_steps(by_round[0]):
             first = mechanism.compute_epsilon(by_round[0])
             problem = f"{name} would spend epsilon {first:.3g} in its first round, and never train"
@@ -136,17 +136,17 @@ def compute_max_epsilon(
     Returns:
         An entry for the facts of the plan; empty if the proxies are trained without noise.
     """
-    knowledge, fit = scenario.knowledge, scenario.fit
+    knowledge, training = scenario.knowledge, scenario.training
     if not isinstance(knowledge, Proxy) or not knowledge.noise:
         return {}
     plan = scenario.transfer.plan(0, layout)
     epsilons = {}
     for name, shard in shards.items():
         images = len(shard.train)
-        steps = count_steps(images, fit, plan)
+        steps = count_steps(images, training, plan)
         rounds = scenario.rounds + scenario.checkpoint.every * len(world.crashes(name))
         epsilons[name] = compute_epsilon(
-            min(1.0, fit.batch / images), knowledge.noise, rounds * steps, images**-1.1
+            min(1.0, training.batch / images), knowledge.noise, rounds * steps, images**-1.1
         )
     twin = max(epsilons, key=epsilons.__getitem__)
     complete = knowledge.share == 0

@@ -78,8 +78,8 @@ def pack_participants(
 def order_by_neighbours(topology: Topology) -> list[str]:
     """Return the twins in an order that keeps neighbours close to each other.
 
-    Neighbours then often share a process, and fewer frames are sent between processes. The order is
-    that of reverse Cuthill-McKee.
+    Neighbours then often share a process, and fewer messages are sent between processes. The order
+    is that of reverse Cuthill-McKee.
     """
     graph = nx.Graph(topology.graph(0))
     return list(nx.utils.reverse_cuthill_mckee_ordering(graph))

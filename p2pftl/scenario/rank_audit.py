@@ -10,7 +10,7 @@ from p2pftl.data.cohort import Shard
 from p2pftl.protocol.checkpoint import EMPTY_VECTOR
 from p2pftl.protocol.interfaces import EdgeEnd, SharedModel, WeightedUpdate
 from p2pftl.protocol.messaging import find_round_partners
-from p2pftl.protocol.secure_aggregation.pairwise import Masks
+from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.codecs import Dense
@@ -22,8 +22,8 @@ from p2pftl.world.topology import Topology
 Senders = Mapping[str, tuple[str, ...]]
 
 MAX_AUDITED_ROUNDS = 64
-MAX_AUDITED_FRAMES = 20_000
-"""Number of frames after which no further round of a changing graph is audited."""
+MAX_AUDITED_MESSAGES = 20_000
+"""Number of messages after which no further round of a changing graph is audited."""
 
 
 def iterate_senders(
@@ -31,28 +31,31 @@ def iterate_senders(
 ) -> Iterator[tuple[Senders, bool]]:
     """Yield for each round with exchange the senders of each twin, and whether edges are directed.
 
-    If all rounds are alike, the senders are one object. Otherwise it ends after MAX_AUDITED_FRAMES.
+    If all rounds are alike, the senders are one object. Otherwise it ends after
+    MAX_AUDITED_MESSAGES.
     """
     is_static = topology.static and isinstance(settings.partners, AllNeighbours)
-    frames = 0
+    messages = 0
     for round in range(min(settings.rounds - settings.fine_tune, MAX_AUDITED_ROUNDS)):
         if round == 0 or not is_static:
-            if frames > MAX_AUDITED_FRAMES:
+            if messages > MAX_AUDITED_MESSAGES:
                 return
             partners = [find_round_partners(topology, settings, n, round) for n in topology.names]
             senders = {name: found[1] for name, found in zip(topology.names, partners, strict=True)}
-            frames += sum(map(len, senders.values()))
+            messages += sum(map(len, senders.values()))
         yield senders, partners[0][2]
 
 
-def describe_masks(
+def describe_secure_aggregation(
     settings: ProtocolSettings, topology: Topology, shards: Mapping[str, Shard]
 ) -> dict[str, Any]:
-    """Return the entry `masks` for the facts of a plan, see `audit_exchange`; empty without."""
-    if settings.masks is None:
+    """Return the entry `secure_aggregation` for the facts of a plan, see `audit_exchange`; empty
+    without.
+    """
+    if settings.secure_aggregation is None:
         return {}
     samples = {name: len(shard.train) for name, shard in shards.items()}
-    return {"masks": audit_exchange(settings, topology, samples)}
+    return {"secure_aggregation": audit_exchange(settings, topology, samples)}
 
 
 def audit_topology(topology: Topology, rounds: int) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -61,7 +64,7 @@ def audit_topology(topology: Topology, rounds: int) -> tuple[dict[str, Any], dic
         "", 0, rounds, topology.names, WeightedMean(), Dense(), Metropolis(), Synchronous(),
         AllNeighbours(),
     )  # fmt: skip
-    masked = replace(settings, masks=Masks())
+    masked = replace(settings, secure_aggregation=SecureAggregation())
     return audit_exchange(settings, topology, {}), audit_exchange(masked, topology, {})
 
 
@@ -77,7 +80,7 @@ def audit_exchange(
 
     Returns:
         The fields of `RankAudit`, and: twins and planned_rounds, the size of the whole run; k,
-        None without masks; without_sum, the twins that get no sum in any audited round; given_up,
+        None without masks; without_sum, the twins that get no sum in any audited round; aborted,
         the share of all sums that masks do not allow.
     """
     from p2pftl.protocol.secure_aggregation.rank_audit import audit_rank  # it imports scipy
@@ -89,14 +92,14 @@ def audit_exchange(
         rounds.append(
             _weight_senders(settings, senders, directed, samples) if is_new else rounds[-1]
         )
-    audit = audit_rank(topology.names, rounds, masked=settings.masks is not None)
+    audit = audit_rank(topology.names, rounds, masked=settings.secure_aggregation is not None)
     sums = sum(map(len, rounds)) / (len(rounds) * len(topology.names))
     return asdict(audit) | {
         "twins": len(topology.names),
         "planned_rounds": settings.rounds - settings.fine_tune,
-        "k": settings.masks and settings.masks.k,
+        "k": settings.secure_aggregation and settings.secure_aggregation.k,
         "without_sum": [n for n in topology.names if not any(n in weights for weights in rounds)],
-        "given_up": round(1 - sums, 4),
+        "aborted": round(1 - sums, 4),
     }
 
 
@@ -113,6 +116,9 @@ def _weight_senders(
             updates.append(WeightedUpdate(peer, 0, model, weight, samples.get(peer, 1), 0.0))
         own = replace(model, samples=samples.get(name, 1))
         weights = settings.aggregator.merge(own, updates)[1] if updates else {}
-        if not (settings.masks and settings.masks.find_problem(weights.values())):
+        if not (
+            settings.secure_aggregation
+            and settings.secure_aggregation.find_problem(weights.values())
+        ):
             result[name] = weights
     return result

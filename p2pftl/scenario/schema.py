@@ -25,7 +25,7 @@ from p2pftl.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.policy_files import PolicyFile
 from p2pftl.protocol.cloud_interfaces import Coordinator
 from p2pftl.protocol.interfaces import Aggregator, Codec, Gate, Mixing, Pace, Partners
-from p2pftl.protocol.secure_aggregation.pairwise import Masks
+from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.registry import get_policy_name
 from p2pftl.scanner.qa import protocol as phantoms
 from p2pftl.scanner.qa.verdicts import QaPolicy
@@ -150,13 +150,13 @@ class EvaluateSection:
         every: number of rounds from one evaluation to the next
         lead: patients whose test result comes first and chooses the weakest twin: those of "all"
             sites, each site's "own", or those of a site that is "left_out" of training
-        trust: worst value of the leading test metric at which answers are trustworthy; the run
-            then tells how many days after a change of its protocol a twin reached it
+        recovery_threshold: worst value of the leading test metric at which answers are trustworthy;
+            the run then tells how many days after a change of its protocol a twin reached it
     """
 
     every: Annotated[int, Ge(1)] = 1
     lead: Literal["all", "own", "left_out"] = "all"
-    trust: float | None = None
+    recovery_threshold: float | None = None
 
 
 @dataclass(frozen=True)
@@ -265,7 +265,7 @@ class TuningSection:
     """Settings that `p2pftl compare` searches for each variant, on validation data.
 
     Attributes:
-        values: values to try by key, such as `fit.lr: [0.01, 0.1]`
+        values: values to try by key, such as `training.lr: [0.01, 0.1]`
         trials: number of trials of each variant: combinations of the values, drawn at random if
             there are more
         variants: further keys with values for single variants, by name
@@ -296,7 +296,7 @@ class Scenario:
         source: another scenario that is run first and whose final model is the initial model of
             this one, null for none
         task: what the twins learn, such as classification or segmentation
-        fit: how a twin trains on its own studies in a round
+        training: how a twin trains on its own studies in a round
         fine_tune: number of rounds at the end in which twins train without exchange, so that each
             adapts the last merged model to its own patients
         privacy: differential privacy for the patients that twins train on, null for none
@@ -312,13 +312,13 @@ class Scenario:
         mixing: weight of each neighbour when models are merged
         gate: measures on the twin's validation data what each received model gains, and may reject
             it; null for none
-        screen: whether twins and cloud refuse models that honest training does not produce, such
-            as inverted or huge ones
+        update_filter: whether twins and cloud refuse models that honest training does not produce,
+            such as inverted or huge ones
         cloud: an optional server that merges the models of the twins, null for none
-        masks: pairwise masks, so that a twin gets only sums of its neighbours' models, null for
-            none
+        secure_aggregation: pairwise masks, so that a twin gets only sums of its neighbours' models,
+            null for none
         links: latency, bandwidth and faults of the links between twins
-        security: keys with which frames are signed, and whether frames are encrypted
+        security: keys with which messages are signed, and whether messages are encrypted
         twins: settings of the scanners that differ from the standard scanner, by twin
         kernels: reconstruction kernels besides soft, standard, lung and bone, by name
         incidents: events that disturb the run, such as crashes and link failures, with their times
@@ -329,7 +329,7 @@ class Scenario:
         checkpoint: how often the run is saved, to revive a twin or to resume the run
         device: a simulated scanner for every twin, null for none
         arrivals: new studies acquired during the run, null for a fixed set
-        control: also run all twins without any exchange, and report the difference
+        local_baseline: also run all twins without any exchange, and report the difference
         pooled: train a single twin on the training data of all twins, as an upper bound
         previews: whether the report shows one slice per twin, null for synthetic data only
         save_predictions: whether to record the predictions of each final model for every test
@@ -360,7 +360,7 @@ class Scenario:
     task: Annotated[TaskPolicy, Policy("task")] = field(
         default_factory=DefaultPolicy("task", "classification")
     )
-    fit: Annotated[Recipe, Section()] = field(default_factory=Recipe)
+    training: Annotated[Recipe, Section()] = field(default_factory=Recipe)
     fine_tune: Annotated[int, Ge(0)] = 0
     privacy: Annotated[Privacy, Section()] | None = None
     compute: Annotated[Compute, Section()] = field(default_factory=Compute)
@@ -385,9 +385,9 @@ class Scenario:
         default_factory=DefaultPolicy("mixing", "metropolis")
     )
     gate: Annotated[Gate, Policy("gate")] | None = None
-    screen: bool = True
+    update_filter: bool = True
     cloud: Annotated[CloudSection, Policy("cloud", slot="coordinator")] | None = None
-    masks: Annotated[Masks, Section()] | None = None
+    secure_aggregation: Annotated[SecureAggregation, Section()] | None = None
     links: Annotated[Link, Section()] = field(default_factory=Link)
     security: Annotated[SecuritySection, Section()] = field(default_factory=SecuritySection)
     twins: dict[str, Annotated[Scanner, Section()]] = field(default_factory=dict)
@@ -400,7 +400,7 @@ class Scenario:
     checkpoint: Annotated[CheckpointSection, Section()] = field(default_factory=CheckpointSection)
     device: Annotated[DeviceSection, Section()] | None = None
     arrivals: Annotated[Arrivals, Section()] | None = None
-    control: bool = False
+    local_baseline: bool = False
     pooled: bool = False
     previews: bool | None = None
     save_predictions: bool | None = None

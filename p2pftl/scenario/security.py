@@ -9,24 +9,29 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class SecuritySection:
-    """Keys and encryption of the frames. Every frame is signed; no result depends on these keys.
+    """Keys and encryption of the messages. Every message is signed; no result depends on these
+    keys.
 
     Attributes:
         keys: folder with the participants' keys, made by `p2pftl keys`; null for new keys in each
             run
-        seal: whether frames are encrypted for their receiver: "on", "off", or "auto" for on where
-            the run joins a Ray cluster (`--address`)
+        encrypt: whether messages are encrypted for their receiver: "on", "off", or "auto" for on
+            where the run joins a Ray cluster (`--address`)
     """
 
     keys: Path | None = None
-    seal: Literal["auto", "on", "off"] = "auto"
+    encrypt: Literal["auto", "on", "off"] = "auto"
 
-    def is_sealed(self, *, on_cluster: bool) -> bool:
-        """Return whether the frames of a run are encrypted."""
-        return on_cluster if self.seal == "auto" else self.seal == "on"
+    def is_encrypted(self, *, on_cluster: bool) -> bool:
+        """Return whether the messages of a run are encrypted."""
+        return on_cluster if self.encrypt == "auto" else self.encrypt == "on"
 
     def describe(self) -> str:
-        """Say with which keys frames are signed, and when they are sealed."""
+        """Say with which keys messages are signed, and when they are encrypted."""
         keys = f"the keys in {self.keys}" if self.keys else "new keys"
-        sealed = {"auto": "sealed only on a cluster", "on": "sealed", "off": "not sealed"}
-        return f"frames signed with {keys}, {sealed[self.seal]}"
+        encrypted = {
+            "auto": "encrypted only on a cluster",
+            "on": "encrypted",
+            "off": "not encrypted",
+        }
+        return f"messages signed with {keys}, {encrypted[self.encrypt]}"

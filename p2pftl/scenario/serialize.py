@@ -29,8 +29,8 @@ def dump_scenario(scenario: Scenario) -> str:
         ScenarioError: E126 if a policy is not registered under any name
     """
     plain = _dump_fields(scenario)
-    if plain["fit"].get("steps") is not None:
-        del plain["fit"]["epochs"]  # a file must not contain both
+    if plain["training"].get("steps") is not None:
+        del plain["training"]["epochs"]  # a file must not contain both
     return f"# resolved by p2pftl {__version__}\n{dump_yaml(plain)}"
 
 

@@ -18,6 +18,6 @@ data:
   # manifest: labels.csv          # a table with the columns file,label,patient
 
 model: {backbone: compact, weights: null}   # pretrained: {backbone: resnet18, weights: IMAGENET1K_V1}
-fit: {optimizer: adam, lr: 0.001, batch: 16, epochs: 1}   # how a twin trains in a round
+training: {optimizer: adam, lr: 0.001, batch: 16, epochs: 1}   # how a twin trains in a round
 
-control: true                     # also run all twins without any exchange, and report the difference
+local_baseline: true                     # also run all twins without any exchange, and report the difference

@@ -1,7 +1,7 @@
 """The conductor: advances all participants through virtual time, without a barrier.
 
 Each participant reports when it could send next. From this the conductor computes for each receiver
-its safe time: no further frame can arrive there earlier (conservative look-ahead after Chandy,
+its safe time: no further message can arrive there earlier (conservative look-ahead after Chandy,
 Misra and Bryant, taken transitively). A participant with an event before its safe time advances at
 once. Events are released in the order (t, participant, count) as soon as no earlier one can follow,
 so the stream and its digest do not depend on the executor, the number of workers or the order of
@@ -47,8 +47,8 @@ class ParticipantState:
     Attributes:
         step: result of its last step
         advancing_until: time up to which it is advancing now; None if it is idle
-        pending_arrivals: arrival times of frames that it has not processed, sorted
-        unacknowledged: arrival times of frames not known to be delivered, by message id
+        pending_arrivals: arrival times of messages that it has not processed, sorted
+        unacknowledged: arrival times of messages not known to be delivered, by message id
         crashes: scripted crashes still to come
         incarnation: 1, and one more for each revival
         revivals: revivals after crashes that were not scripted
@@ -75,7 +75,7 @@ class ParticipantState:
 
     @property
     def earliest_send(self) -> float:
-        """Earliest virtual time at which it could send if no new frame is sent to it.
+        """Earliest virtual time at which it could send if no new message is sent to it.
 
         Its next scripted crash is left out.
         """
@@ -100,12 +100,12 @@ class ParticipantState:
 
     @property
     def first_undelivered_at(self) -> float:
-        """Earliest arrival time of a frame that is not known to be delivered."""
+        """Earliest arrival time of a message that is not known to be delivered."""
         return min((times[0] for times in self.unacknowledged.values()), default=math.inf)
 
     @property
     def reaction_time(self) -> float:
-        """Shortest virtual time between receiving a frame and sending one because of it."""
+        """Shortest virtual time between receiving a message and sending one because of it."""
         return math.inf if self.lost else self.step.reaction_time
 
     @property
@@ -426,27 +426,27 @@ class Conductor:
             self._hold_event(event, state.event_count)
             if isinstance(event, TwinDone):
                 self.finished_at = max(self.finished_at, event.t)
-        for message in step.messages:
-            receiver = self.participants.get(message.receiver)
+        for envelope in step.envelopes:
+            receiver = self.participants.get(envelope.receiver)
             if receiver is not None and not receiver.lost:
-                receiver.unacknowledged[message.message_id] = message.arrival_times
-                self._in_flight[message.sender] += 1
-                for arrival in message.arrival_times:
+                receiver.unacknowledged[envelope.envelope_id] = envelope.arrival_times
+                self._in_flight[envelope.sender] += 1
+                for arrival in envelope.arrival_times:
                     insort(receiver.pending_arrivals, arrival)
-                self._changed[message.receiver] = None
+                self._changed[envelope.receiver] = None
 
     def _handle_delivered(self, report: MessageDelivered) -> None:
         state = self.participants[report.receiver]
-        arrival_times = state.unacknowledged.pop(report.message_id, ())
+        arrival_times = state.unacknowledged.pop(report.envelope_id, ())
         if not arrival_times:
             return
-        self._count_delivered([report.message_id])
+        self._count_delivered([report.envelope_id])
         self._changed[report.receiver] = None
         if report.lost:
             for arrival in arrival_times:
                 state.pending_arrivals.remove(arrival)
             self.degraded.append(
-                f"a frame to {report.receiver} was lost with the process that held it"
+                f"a message to {report.receiver} was lost with the process that held it"
             )
 
     def _count_delivered(self, message_ids: Iterable[tuple[str, int]]) -> None:
@@ -480,7 +480,7 @@ class Conductor:
     def _may_crash(self, name: str) -> bool:
         """Return whether nothing can happen to `name` any more before its next scripted crash.
 
-        It must be idle, no frame may reach it earlier, and all it has sent must have left its
+        It must be idle, no message may reach it earlier, and all it has sent must have left its
         process. The cloud crashes only if some twin is not done by then, so all participants have
         to reach that time first.
         """
@@ -510,7 +510,7 @@ class Conductor:
         self._revive(name, crash.at + crash.revive_after)
 
     def _handle_died(self, report: ParticipantsDied) -> None:
-        self._expect_unreported_frames(report.names)
+        self._expect_unreported_messages(report.names)
         for name in report.names:
             state = self.participants[name]
             if not state.lost:
@@ -520,11 +520,11 @@ class Conductor:
                 state.pending_arrivals, state.unacknowledged = [], {}
                 self._dead.append(name)
 
-    def _expect_unreported_frames(self, senders: Iterable[str]) -> None:
+    def _expect_unreported_messages(self, senders: Iterable[str]) -> None:
         """Let the receivers of dead participants advance once more than they need to.
 
-        A frame may have arrived there though its sender died before it reported the step. The
-        receiver then reports when it will process the frame, at its safe time at the earliest.
+        A message may have arrived there though its sender died before it reported the step. The
+        receiver then reports when it will process the message, at its safe time at the earliest.
         """
         # links go both ways
         for receiver in {peer for name in senders for peer in self._reachability.senders(name)}:
@@ -535,7 +535,7 @@ class Conductor:
     def _revive_dead(self) -> None:
         """Revive participants whose process died unscripted, from their last saved states.
 
-        They continue at their earliest possible send, so that no frame arrives earlier than the
+        They continue at their earliest possible send, so that no message arrives earlier than the
         safe times of the others allow. Those that would not have sent again continue after all
         events; the others may advance without limit then, so they must have stopped before.
         """
@@ -574,7 +574,7 @@ class Conductor:
         self._changed[name] = None
         self.finished_at = max(self.finished_at, at)
         state.step = replace(
-            state.step, next_event_at=math.inf, earliest_send=math.inf, messages=(), events=()
+            state.step, next_event_at=math.inf, earliest_send=math.inf, envelopes=(), events=()
         )
         self.degraded.append(f"{name} did not come back: {reason}")
         lost = TwinLost(t=at, twin=name, incarnation=state.incarnation, reason=reason)

@@ -27,7 +27,7 @@ class ParticipantAdvanced:
 
 @dataclass(frozen=True)
 class MessageDelivered:
-    """A frame has reached its receiver, or was lost.
+    """A message has reached its receiver, or was lost.
 
     Attributes:
         receiver: name of the receiver
@@ -36,7 +36,7 @@ class MessageDelivered:
     """
 
     receiver: str
-    message_id: tuple[str, int]
+    envelope_id: tuple[str, int]
     lost: bool = False
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Message, StepResult
+from p2pftl.protocol.event_queue import Envelope, StepResult
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced, SwarmReport, T
 from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder, Worker
@@ -27,7 +27,7 @@ class LocalSwarm:
         self.shuffle = shuffle
         self.worker: Worker
         self._orders: list[tuple[str, float]] = []
-        self._in_flight: list[Message] = []
+        self._in_flight: list[Envelope] = []
         self._lost: list[MessageDelivered] = []
 
     def run_with_torch(self, function: Callable[[], T]) -> T:
@@ -69,30 +69,32 @@ class LocalSwarm:
         index = 0 if self.shuffle is None else int(self.shuffle.integers(len(self._orders)))
         name, until = self._orders.pop(index)
         step = self.worker.advance(name, until)
-        self._in_flight.extend(step.messages)
-        headers = tuple(replace(message, head=b"", payload=None) for message in step.messages)
-        report = ParticipantAdvanced(replace(step, messages=headers))
+        self._in_flight.extend(step.envelopes)
+        headers = tuple(replace(envelope, head=b"", payload=None) for envelope in step.envelopes)
+        report = ParticipantAdvanced(replace(step, envelopes=headers))
         if self.shuffle is not None:
             return [report]
-        return [report, *(self._deliver(0) for _ in step.messages)]
+        return [report, *(self._deliver(0) for _ in step.envelopes)]
 
     def _deliver(self, index: int) -> MessageDelivered:
-        message = self._in_flight.pop(index)
-        alive = message.receiver in self.worker.members
+        envelope = self._in_flight.pop(index)
+        alive = envelope.receiver in self.worker.members
         if alive:
-            self.worker.post(message)
-        return MessageDelivered(message.receiver, message.message_id, lost=not alive)
+            self.worker.post(envelope)
+        return MessageDelivered(envelope.receiver, envelope.envelope_id, lost=not alive)
 
     def kill(self, name: str) -> None:
-        """Remove a participant and all frames in flight from it or to it, as if a process died."""
+        """Remove a participant and all messages in flight from or to it, as if a process died."""
         del self.worker.members[name]
         self._orders = [order for order in self._orders if order[0] != name]
         in_flight, self._in_flight = self._in_flight, []
-        for message in in_flight:
-            if name in (message.sender, message.receiver):
-                self._lost.append(MessageDelivered(message.receiver, message.message_id, lost=True))
+        for envelope in in_flight:
+            if name in (envelope.sender, envelope.receiver):
+                self._lost.append(
+                    MessageDelivered(envelope.receiver, envelope.envelope_id, lost=True)
+                )
             else:
-                self._in_flight.append(message)
+                self._in_flight.append(envelope)
 
     def revive(self, name: str, incarnation: int, at: float) -> StepResult:
         return self.worker.revive(name, incarnation, at)

@@ -1,13 +1,13 @@
-"""Computes how far each participant can advance without missing a frame.
+"""Computes how far each participant can advance without missing a message.
 
-The *safe time* of a participant is the earliest virtual time at which a frame that is not sent yet
-could arrive there: the minimum, over all possible senders, of their earliest send plus the lowest
-latency of the link. The earliest send of a participant is the one it plans itself, or its own safe
-time plus its reaction time, whichever is earlier.
+The *safe time* of a participant is the earliest virtual time at which a message that is not sent
+yet could arrive there: the minimum, over all possible senders, of their earliest send plus the
+lowest latency of the link. The earliest send of a participant is the one it plans itself, or its
+own safe time plus its reaction time, whichever is earlier.
 
 Over single links (`LookaheadGraph`) this is a shortest-path problem whose lengths change all the
 time; only what depends on a change is computed again (Ramalingam and Reps 1996). Where every twin
-can send to every other with the same latency (a crowd), and for frames through the cloud, a few
+can send to every other with the same latency (a crowd), and for messages through the cloud, a few
 minimum values are enough. So an update does not get slower as the swarm grows.
 """
 
@@ -98,7 +98,7 @@ class LookaheadGraph:
         Args:
             node: position of the participant
             earliest_send: earliest virtual time at which it sends if it receives nothing new
-            reaction_time: shortest virtual time between receiving a frame and sending one
+            reaction_time: shortest virtual time between receiving a message and sending one
         """
         if (earliest_send, reaction_time) != (
             self._planned_sends[node],
@@ -266,8 +266,8 @@ class SafeTimes:
         Args:
             name: name of the participant
             earliest_send: earliest virtual time at which it sends if it receives nothing new
-            reaction_time: shortest virtual time between receiving a frame and sending one; inf if
-                it never sends earlier because of a frame
+            reaction_time: shortest virtual time between receiving a message and sending one; inf if
+                it never sends earlier because of a message
         """
         if name == CLOUD:
             self._cloud = (earliest_send, reaction_time)
@@ -331,10 +331,10 @@ class SafeTimes:
         return min(self._earliest_sends.peek()[0] + self._reachability.crowd_latency, from_cloud)
 
     def _safe_time_in_crowd(self, name: str, latency: float) -> float:
-        """Return when a frame of another twin can arrive at `name`.
+        """Return when a message of another twin can arrive at `name`.
 
-        The first frame for everyone comes from the twin that can send first. That twin itself
-        receives one from the second, or an answer to its own frame.
+        The first message for everyone comes from the twin that can send first. That twin itself
+        receives one from the second, or an answer to its own message.
         """
         first, leader = self._earliest_sends.peek()
         if name != leader:
@@ -344,9 +344,9 @@ class SafeTimes:
         return min(second, answer) + latency
 
     def _earliest_from_cloud(self) -> float:
-        """Return when a frame of the cloud can arrive at any twin.
+        """Return when a message of the cloud can arrive at any twin.
 
-        The cloud sends when it planned to, or in answer to the first frame of a twin. A path
+        The cloud sends when it planned to, or in answer to the first message of a twin. A path
         through another twin would take longer.
         """
         latency = self._reachability.cloud_latency

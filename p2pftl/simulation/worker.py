@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 from p2pftl.learning.interfaces import Task
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Message, Participant, QueueEventKind, StepResult
+from p2pftl.protocol.event_queue import Envelope, Participant, QueueEventKind, StepResult
 from p2pftl.protocol.security.keys import KeyStore, PrivateKeys
 from p2pftl.protocol.twin import Twin
 from p2pftl.simulation.checkpoint_store import CheckpointStore, read_state_file, write_state_file
@@ -55,9 +55,9 @@ class Worker:
     Args:
         build_participant: builds a participant by name
         store: where the states are saved
-        short_fit_time: if the last fits of all members took less than this together, in seconds,
-            and the pace is synchronous, a fit is computed in the step that begins it. This takes
-            one call per round instead of two, but reports the previous round later.
+        short_training_time: if the last fits of all members took less than this together, in
+            seconds, and the pace is synchronous, a fit is computed in the step that begins it. This
+            takes one call per round instead of two, but reports the previous round later.
 
     Attributes:
         members: participants by name
@@ -67,18 +67,18 @@ class Worker:
         self,
         build_participant: ParticipantBuilder,
         store: CheckpointStore,
-        short_fit_time: float = 0.0,
+        short_training_time: float = 0.0,
     ) -> None:
         self.build_participant = build_participant
         self.store = store
-        self.short_fit_time = short_fit_time
+        self.short_training_time = short_training_time
         self.members: dict[str, Participant] = {}
         self._unsaved: dict[str, int] = {}
         # fits that are not computed yet: virtual time of their end, by participant
-        self._started_fits: dict[str, float] = {}
-        self._fit_times: dict[str, float] = {}  # seconds that the last fit of each member took
+        self._started_trainings: dict[str, float] = {}
+        self._training_times: dict[str, float] = {}  # seconds that the last fit of each member took
         self._precomputed: set[str] = set()  # participants whose task holds the result already
-        self._fits_until_retry = 0  # fits to wait before trying `precompute_fits` again
+        self._trainings_until_retry = 0  # fits to wait before trying `precompute_fits` again
 
     def add_private_keys(self, private: Mapping[str, PrivateKeys]) -> None:
         """Give the builder the keys of the participants that it is to build here."""
@@ -138,40 +138,43 @@ class Worker:
         step = member.load_checkpoint(saved["member"])
         self.store.save(name, saved["revival"] or member.snapshot())
         self._unsaved[name] = saved["unsaved"]
-        self._note_started_fit(name)
+        self._note_started_training(name)
         return step
 
     def advance(self, name: str, until: float) -> StepResult:
         """Advance `name` up to the virtual time `until`, or to the beginning of its next fit."""
-        if self._started_fits.get(name, math.inf) < until:
-            self.fit(name)
+        if self._started_trainings.get(name, math.inf) < until:
+            self.train_locally(name)
         step = self._advance(name, until)
         if step.round_done and not step.done and step.next_event_at < until:
             step = _join_steps(step, self._advance(name, until))
-        twin = self._note_started_fit(name)
+        twin = self._note_started_training(name)
         if (
             twin is not None
             and twin.settings.pace.lockstep
-            and self._started_fits[name] < until
-            and self._fit_times.get(name, math.inf) * len(self.members) < self.short_fit_time
+            and self._started_trainings[name] < until
+            and self._training_times.get(name, math.inf) * len(self.members)
+            < self.short_training_time
         ):
-            self.fit(name)
+            self.train_locally(name)
             step = _join_steps(step, self._advance(name, until))
         return step
 
-    def _note_started_fit(self, name: str) -> Twin | None:
+    def _note_started_training(self, name: str) -> Twin | None:
         """Note when the fit that twin `name` has started ends; return None if there is no fit."""
         member = self.members[name]
-        if not isinstance(member, Twin) or not member.started_fit:
+        if not isinstance(member, Twin) or not member.started_training:
             return None
-        self._started_fits[name] = member.event_queue.next_time_of(QueueEventKind.FITTED)
+        self._started_trainings[name] = member.event_queue.next_time_of(QueueEventKind.TRAINED)
         return member
 
     @property
-    def next_started_fit(self) -> str:
+    def next_started_training(self) -> str:
         """Participant whose fit is to be computed next: the one that ends first; "" if none."""
         return min(
-            self._started_fits, key=lambda name: (self._started_fits[name], name), default=""
+            self._started_trainings,
+            key=lambda name: (self._started_trainings[name], name),
+            default="",
         )
 
     def _advance(self, name: str, until: float) -> StepResult:
@@ -183,7 +186,7 @@ class Worker:
         self._unsaved[name] = unsaved
         return step
 
-    def fit(self, name: str) -> None:
+    def train_locally(self, name: str) -> None:
         """Compute the fit that `name` has begun, together with others where that is faster."""
         twin = self.members[name]
         assert isinstance(twin, Twin)
@@ -191,34 +194,34 @@ class Worker:
             self._precomputed.remove(name)
         elif getattr(twin.task, "batch_heads", False):
             self._precompute_fits(twin)
-        del self._started_fits[name]
+        del self._started_trainings[name]
         started_at = time.monotonic()
-        twin.fit()
-        self._fit_times[name] = time.monotonic() - started_at
+        twin.train_locally()
+        self._training_times[name] = time.monotonic() - started_at
 
     def _precompute_fits(self, twin: Twin) -> None:
         """Compute all fits that have begun at once, if the task of `twin` finds that worthwhile.
 
         If it does not, wait for as many fits before asking it again.
         """
-        self._fits_until_retry -= 1
-        if self._fits_until_retry > 0:
+        self._trainings_until_retry -= 1
+        if self._trainings_until_retry > 0:
             return
-        names = [name for name in self._started_fits if name not in self._precomputed]
+        names = [name for name in self._started_trainings if name not in self._precomputed]
         members = (self.members.get(name) for name in names)
-        pending = (member.pending_fit for member in members if isinstance(member, Twin))
-        fitted = twin.task.precompute_fits(fit for fit in pending if fit is not None)  # type: ignore[attr-defined]
-        self._fits_until_retry = 0 if fitted else len(names)
+        pending = (member.pending_training for member in members if isinstance(member, Twin))
+        fitted = twin.task.precompute_fits(training for training in pending if training is not None)  # type: ignore[attr-defined]
+        self._trainings_until_retry = 0 if fitted else len(names)
         self._precomputed |= fitted - {twin.name}
 
-    def post(self, message: Message) -> None:
-        self.members[message.receiver].post(message)
+    def post(self, envelope: Envelope) -> None:
+        self.members[envelope.receiver].post(envelope)
 
-    def post_all(self, messages: Iterable[Message]) -> None:
-        """Pass frames to their receivers, except to those that are not in this worker any more."""
-        for message in messages:
-            if message.receiver in self.members:
-                self.post(message)
+    def post_all(self, envelopes: Iterable[Envelope]) -> None:
+        """Pass messages to their receivers, except to those that have left this worker."""
+        for envelope in envelopes:
+            if envelope.receiver in self.members:
+                self.post(envelope)
 
     def revive(self, name: str, incarnation: int, at: float) -> StepResult:
         """Build `name` again from its last saved state, and return its first step.
@@ -236,7 +239,7 @@ class Worker:
         member.restore(state, incarnation)
         self.members[name] = member
         self._precomputed.discard(name)
-        self._started_fits.pop(name, None)
+        self._started_trainings.pop(name, None)
         return member.begin(at)
 
     def end_after(self, names: Iterable[str], rounds: int) -> None:
@@ -277,6 +280,6 @@ def _join_steps(first: StepResult, second: StepResult) -> StepResult:
     return replace(
         second,
         events=first.events + second.events,
-        messages=first.messages + second.messages,
+        envelopes=first.envelopes + second.envelopes,
         round_done=first.round_done or second.round_done,
     )

@@ -97,7 +97,7 @@ class PushSum(Aggregator):
 
     The model in use is z = x / w.
 
-    Column-stochastic only, so directed and time-varying graphs are allowed. The share of a frame
+    Column-stochastic only, so directed and time-varying graphs are allowed. The share of a message
     known to be lost is kept, so sum w and sum w z are conserved under loss as long as losses are
     known. A copy holds z and w: z is then an average by mass, exact however small w becomes. For
     the same reason a fit moves z, where the paper's single gradient step moves x: a whole fit
@@ -122,7 +122,7 @@ class PushSum(Aggregator):
 
 
 def _sort_by_sender(heard: Sequence[WeightedUpdate]) -> list[WeightedUpdate]:
-    """In canonical order: no twin sends another two frames of one round at one time."""
+    """In canonical order: no twin sends another two messages of one round at one time."""
     return sorted(heard, key=lambda update: (update.sender, update.round, update.staleness))
 
 

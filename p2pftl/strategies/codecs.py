@@ -11,7 +11,7 @@ import numpy.typing as npt
 from annotated_types import Gt, Interval, Le
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.params import Vector
 from p2pftl.protocol.interfaces import Bytes, DecodedPayload
 
@@ -57,7 +57,7 @@ class Int8:
     Block-wise quantization (Dettmers et al. 2022), rounded to the nearest step. The scale of a
     block is its largest magnitude / 127, so no element is off by more than that magnitude / 254
     (and rounding in float32). Blocks that hold nothing above 2^-119 are sent as zeros. A value that
-    is not finite makes the scale of its block not finite, and the receiver refuses the frame
+    is not finite makes the scale of its block not finite, and the receiver refuses the message
     (E415).
 
     Attributes:
@@ -85,7 +85,7 @@ class Int8:
         _check_size(payload, 4 * blocks + size)
         scales = np.frombuffer(payload, "<f4", blocks).astype(np.float32)
         if (scales < 0).any():
-            raise FrameError(codes.INVALID_PAYLOAD, "a scale below zero")
+            raise MessageError(codes.INVALID_PAYLOAD, "a scale below zero")
         with np.errstate(invalid="ignore", over="ignore"):
             values = self._split_blocks(np.frombuffer(payload, np.int8, size, 4 * blocks))
             np.multiply(values, scales[:, None], out=values)
@@ -143,7 +143,7 @@ class TopK:
                 f"payload of {payload.nbytes} bytes, expected {4 * count + least} to"
                 f" {4 * count + most}"
             )
-            raise FrameError(codes.INVALID_PAYLOAD, problem)
+            raise MessageError(codes.INVALID_PAYLOAD, problem)
         coded = np.frombuffer(payload, np.uint8, position_bytes, 4 * count)
         if position_bytes == bitmap_bytes:
             positions = np.flatnonzero(np.unpackbits(coded))
@@ -151,7 +151,7 @@ class TopK:
             positions = _decode_positions(coded)
         unfinished = 0 < position_bytes < bitmap_bytes and coded[-1] == 255
         if len(positions) != count or (count and positions[-1] >= size) or unfinished:
-            raise FrameError(codes.INVALID_PAYLOAD, "positions that do not fit the model")
+            raise MessageError(codes.INVALID_PAYLOAD, "positions that do not fit the model")
         values = np.frombuffer(payload, "<f4", count).astype(np.float32, copy=False)
         return DecodedPayload(values, positions)
 
@@ -208,6 +208,6 @@ def _decode_floats(payload: memoryview, size: int, dtype: str) -> npt.NDArray[np
 
 def _check_size(payload: memoryview, expected: int) -> None:
     if payload.nbytes != expected:
-        raise FrameError(
+        raise MessageError(
             codes.INVALID_PAYLOAD, f"payload of {payload.nbytes} bytes, expected {expected}"
         )

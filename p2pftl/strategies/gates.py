@@ -121,7 +121,7 @@ class MergeTrial:
             data, None if it cannot be measured
         own_vector: shared elements before the merge
         own_score: metric of `own_vector`
-        ledger: one entry per sender tried
+        decisions: one entry per sender tried
         validation_passes: passes over the validation data so far
     """
 
@@ -129,7 +129,7 @@ class MergeTrial:
     metric: Metric
     score_vector: Callable[[Vector], float | None]
     own_vector: Vector
-    ledger: list[dict[str, Any]] = field(default_factory=list)
+    decisions: list[dict[str, Any]] = field(default_factory=list)
     validation_passes: int = 0
     own_score: float | None = field(init=False)
     _recent_scores: tuple[tuple[Vector, float | None], ...] = ()
@@ -158,7 +158,7 @@ class MergeTrial:
 
     def record_decision(self, sender: str, round: int, gain: float | None, reason: str) -> None:
         """Add an entry to the ledger; `reason` is "" for an accepted update."""
-        self.ledger.append(
+        self.decisions.append(
             {
                 "sender": sender,
                 "round": round,
@@ -179,14 +179,14 @@ class MergeTrial:
         self._recent_scores = (*self._recent_scores[:1], (vector, value))
         return value
 
-    def finish_ledger(self, weights: Mapping[str, float]) -> tuple[dict[str, Any], ...]:
+    def finish_decisions(self, weights: Mapping[str, float]) -> tuple[dict[str, Any], ...]:
         """Return the ledger with the weight that each sender got in the merge.
 
         The weight is 0 if the update was rejected or the cloud's answer replaced the merge.
         """
         return tuple(
             {**entry, "weight": weights.get(entry["sender"], 0.0)} if entry["accepted"] else entry
-            for entry in self.ledger
+            for entry in self.decisions
         )
 
 

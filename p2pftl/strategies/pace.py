@@ -10,9 +10,9 @@ from annotated_types import Ge, Gt, Le
 
 @dataclass(frozen=True)
 class Synchronous:
-    """A round closes when the frames of all partners have arrived, or at the deadline.
+    """A round closes when the messages of all partners have arrived, or at the deadline.
 
-    An edge counts only if the frames of both its ends arrive in time, so the mixing stays
+    An edge counts only if the messages of both its ends arrive in time, so the mixing stays
     symmetric; late updates are dropped.
 
     Attributes:
@@ -21,7 +21,7 @@ class Synchronous:
             partner is missing, or when all had closed the round without it; without, its own model
             stands in for those that are missing, which conserves the mean over all twins
         witnesses: number of other twins that must confirm a partner's later round before a twin
-            skips to it; so many liars together cannot make anybody skip rounds
+            skips to it; so many attackers together cannot make anybody skip rounds
     """
 
     deadline: Annotated[float, Gt(0), Le(1e9)] = 60.0

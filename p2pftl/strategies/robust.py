@@ -31,36 +31,37 @@ COLUMNS_AT_ONCE = 16_384  # so that no temporary array is as large as all models
 class RobustAggregator(Aggregator):
     """Base of the robust rules; a rule adds `combine`.
 
-    With fewer updates than the rule needs, the liars may be the majority. The twin then keeps its
-    own model, and every sender has weight 0.
+    With fewer updates than the rule needs, the attackers may be the majority. The twin then keeps
+    its own model, and every sender has weight 0.
 
     Attributes:
-        liars: number of liars among a twin's neighbours that the rule must stand
-        stands_more: whether it stands as many liars as the neighbours allow, whatever `liars` says
+        attackers: number of attackers among a twin's neighbours that the rule must stand
+        stands_more: whether it stands as many attackers as the neighbours allow, whatever
+            `attackers` says
         trusts_own_model: whether the first input has a part of its own; a cloud has no such model
     """
 
-    liars: Annotated[int, Interval(ge=0, le=10_000)] = 1
+    attackers: Annotated[int, Interval(ge=0, le=10_000)] = 1
 
     stands_more: ClassVar[bool] = False
     trusts_own_model: ClassVar[bool] = False
 
-    def count_needed_neighbours(self, liars: int) -> int:
-        """Return how many neighbours it takes to stand `liars` among them; by default n > 2f."""
-        return 2 * liars
+    def count_needed_neighbours(self, attackers: int) -> int:
+        """Return how many neighbours it takes to tolerate `attackers`; by default n > 2f."""
+        return 2 * attackers
 
-    def count_possible_liars(self, neighbours: int) -> int:
-        """Return the largest setting of `liars` that works with so many neighbours, -1 if none."""
+    def count_possible_attackers(self, neighbours: int) -> int:
+        """Return the largest value of `attackers` that so many neighbours tolerate, -1 if none."""
         return sum(self.count_needed_neighbours(f) <= neighbours for f in range(neighbours + 1)) - 1
 
-    def count_tolerated_liars(self, neighbours: int) -> int:
-        """Return how many liars among so many neighbours the rule stands as it is set."""
-        possible = max(0, self.count_possible_liars(neighbours))
-        return possible if self.stands_more else min(self.liars, possible)
+    def count_tolerated_attackers(self, neighbours: int) -> int:
+        """Return how many attackers among so many neighbours the rule stands as it is set."""
+        possible = max(0, self.count_possible_attackers(neighbours))
+        return possible if self.stands_more else min(self.attackers, possible)
 
-    def discount_liars(self, refused: int) -> RobustAggregator:
+    def discount_attackers(self, refused: int) -> RobustAggregator:
         """Return the rule for the updates that remain after the screen refused some."""
-        return replace(self, liars=max(0, self.liars - refused))
+        return replace(self, attackers=max(0, self.attackers - refused))
 
     @abstractmethod
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
@@ -76,7 +77,9 @@ class RobustAggregator(Aggregator):
     ) -> tuple[SharedModel, dict[str, float]]:
         ordered = sorted(updates, key=lambda item: (item.sender, item.round, item.staleness))
         given = dict.fromkeys((update.sender for update in ordered), 0.0)
-        if len(ordered) < max(1, self.count_needed_neighbours(self.liars)) or not len(own.vector):
+        if len(ordered) < max(1, self.count_needed_neighbours(self.attackers)) or not len(
+            own.vector
+        ):
             return own, given
         vector, shares = self.combine(
             [own.vector, *(update.model.vector for update in ordered)],
@@ -99,18 +102,18 @@ class CoordinateMedian(RobustAggregator):
 
 @dataclass(frozen=True)
 class TrimmedMean(RobustAggregator):
-    """The mean of each parameter without its `liars` largest and smallest values (Yin 2018)."""
+    """The mean of each parameter without its `attackers` largest and smallest values (Yin 2018)."""
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
-        return trim_coordinates(models, self.liars)
+        return trim_coordinates(models, self.attackers)
 
 
 @dataclass(frozen=True)
 class Krum(RobustAggregator):
     """The one model that is closest to its n - f - 2 nearest others (Blanchard et al. 2017)."""
 
-    def count_needed_neighbours(self, liars: int) -> int:
-        return 2 * liars + 2
+    def count_needed_neighbours(self, attackers: int) -> int:
+        return 2 * attackers + 2
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
         return average_chosen(models, self.rank_models(models)[:1])
@@ -120,7 +123,7 @@ class Krum(RobustAggregator):
         squares = np.zeros((len(models), len(models)))
         for k, model in enumerate(models):
             squares[k, :k] = squares[:k, k] = measure_distances(models[:k], model) ** 2
-        nearest = np.sort(squares)[:, 1 : len(models) - self.liars - 1]
+        nearest = np.sort(squares)[:, 1 : len(models) - self.attackers - 1]
         return np.argsort(nearest.sum(axis=1), kind="stable")
 
 
@@ -129,7 +132,7 @@ class MultiKrum(Krum):
     """The mean of the n - f models with the best Krum scores (Blanchard et al. 2017)."""
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
-        return average_chosen(models, self.rank_models(models)[: len(models) - self.liars])
+        return average_chosen(models, self.rank_models(models)[: len(models) - self.attackers])
 
 
 @dataclass(frozen=True)
@@ -182,19 +185,19 @@ class CSPlus(RobustAggregator):
     """Gossip with every difference clipped to a radius that the nearest neighbours set.
 
     x_i <- x_i + sum_j W_ij clip(z_j - x_i, tau). tau is the largest distance within which the
-    neighbours weigh at most all weights less twice the `liars` largest (CS+; Gaucher, Dieuleveut,
-    Hendrikx 2025).
+    neighbours weigh at most all weights less twice the `attackers` largest (CS+; Gaucher,
+    Dieuleveut, Hendrikx 2025).
     """
 
     trusts_own_model: ClassVar[bool] = True
 
-    def count_needed_neighbours(self, liars: int) -> int:
-        return 2 * liars + 1
+    def count_needed_neighbours(self, attackers: int) -> int:
+        return 2 * attackers + 1
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
         distances = measure_distances(models[1:], models[0])
         order = np.argsort(distances, kind="stable")
-        trusted = weights.sum() - 2 * np.sort(weights)[::-1][: self.liars].sum()
+        trusted = weights.sum() - 2 * np.sort(weights)[::-1][: self.attackers].sum()
         inside = np.cumsum(weights[order]) <= trusted + WEIGHT_TOLERANCE
         pulls = weights * compute_clip_factors(distances, distances[order][inside].max(initial=0))
         return mix_models(models, np.append(1 - pulls.sum(), pulls))
@@ -202,7 +205,7 @@ class CSPlus(RobustAggregator):
 
 @dataclass(frozen=True)
 class NearestNeighbourAveraging(RobustAggregator):
-    """The mean of the own model and all received ones but the `liars` farthest from it.
+    """The mean of the own model and all received ones but the `attackers` farthest from it.
 
     NNA of Farhadkhani et al. 2023.
     """
@@ -211,7 +214,7 @@ class NearestNeighbourAveraging(RobustAggregator):
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
         order = np.argsort(measure_distances(models, models[0]), kind="stable")
-        return average_chosen(models, order[: len(models) - self.liars])
+        return average_chosen(models, order[: len(models) - self.attackers])
 
 
 def measure_distances(models: Sequence[Vector], point: Vector) -> Numbers:

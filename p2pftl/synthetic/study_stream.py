@@ -489,7 +489,7 @@ def _compute_dose_factor(scanner: Scanner, usual: Scanner, condition: HardwareCo
                 codes.OUT_OF_RANGE,
                 f"{name} of stored images cannot be changed",
                 where="incidents",
-                fix="use data: {use: phantom}, where it can",
+                fix="use data: {use: synthetic_ct}, where it can",
             )
     factor = scanner.mas * scanner.dose / (usual.mas * usual.dose) * condition.output
     if factor > 1 + DOSE_TOLERANCE:
@@ -497,7 +497,7 @@ def _compute_dose_factor(scanner: Scanner, usual: Scanner, condition: HardwareCo
             codes.OUT_OF_RANGE,
             f"the dose of stored images cannot be raised to {factor:g} times its value",
             where="incidents",
-            fix="use a factor of at most 1, or data: {use: phantom}",
+            fix="use a factor of at most 1, or data: {use: synthetic_ct}",
         )
     return min(factor, 1.0)
 

@@ -12,19 +12,19 @@ from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import (
     CurrentData,
-    FitResult,
+    LocalTrainingResult,
     OptimizerState,
     RoundWorkload,
     Teacher,
 )
-from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateFit
+from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining
 from p2pftl.learning.privacy.settings import GaussianMechanism
 from p2pftl.learning.training_loop import (
-    FitKey,
     FlatNetwork,
     Objective,
+    TrainingKey,
     TrainingResult,
-    fit_network,
+    train_network,
 )
 from p2pftl.learning.transfer import TrainingPlan, Transfer, plan_adaptation
 from p2pftl.params import ParameterLayout, Vector, count_elements
@@ -67,31 +67,31 @@ class LocalTask:
         plan, available = self.training_plan(round, data), len(self.cohort("train", data))
         return RoundWorkload(plan.shared, samples_seen(self.recipe, plan, available), available)
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train on the current data; `teachers` must be empty. The same input gives the same bytes.
 
         Raises:
-            FitDiverged: E340 if the loss or the parameters are not finite
+            TrainingDiverged: E340 if the loss or the parameters are not finite
             DataError: E304 if there are no training data
         """
         assert not teachers
         recipe, key = self.recipe.at_round(round), (self.seed, self.name, round)
         objective = self.make_objective(self.cohort("train", data), recipe, key)
         plan = self.training_plan(round, data)
-        return self.summarise_fit(
-            fit_network(
+        return self.summarise_training(
+            train_network(
                 self.model, vector, objective, recipe, plan, self.transfer, key, optimizer_state
             )
         )
 
-    def fit_privately(
+    def train_privately(
         self,
         vector: Vector,
         round: int,
@@ -99,7 +99,7 @@ class LocalTask:
         optimizer_state: OptimizerState | None,
         mechanism: GaussianMechanism,
         steps_spent: int,
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train on the current data by DP-SGD.
 
         Args:
@@ -112,24 +112,26 @@ class LocalTask:
                 may be repeated after a crash: the same noise in two models would cancel.
 
         Raises:
-            FitDiverged: E340 if the parameters are not finite
+            TrainingDiverged: E340 if the parameters are not finite
             ScenarioError: E167 if the network changed values that no noise covers
         """
         recipe, key = self.recipe.at_round(round), (self.seed, self.name, round)
         is_seeded = mechanism.privacy.randomness == "seed"
         source = NoiseSource((self.seed, self.name, steps_spent) if is_seeded else None)
         objective = self.make_objective(self.cohort("train", data), recipe, key)
-        fit = PrivateFit(self.model, objective, recipe, self.transfer, key, mechanism, source)
+        training = PrivateTraining(
+            self.model, objective, recipe, self.transfer, key, mechanism, source
+        )
         with self.use_model():
             plan = self.training_plan(round, data)
-            return self.summarise_fit(fit.run(vector, plan, optimizer_state))
+            return self.summarise_training(training.run(vector, plan, optimizer_state))
 
     def use_model(self) -> AbstractContextManager[None]:
         """Return the context in which the shared network answers as this twin's."""
         return nullcontext()
 
     @abstractmethod
-    def make_objective(self, cohort: Any, recipe: Recipe, key: FitKey) -> Objective:
+    def make_objective(self, cohort: Any, recipe: Recipe, key: TrainingKey) -> Objective:
         """Return the batches and the loss of one fit.
 
         Args:
@@ -139,11 +141,16 @@ class LocalTask:
         """
         ...
 
-    def summarise_fit(self, fit: TrainingResult) -> FitResult:
+    def summarise_training(self, training: TrainingResult) -> LocalTrainingResult:
         """Return what a twin needs of the result of a fit."""
-        trained_fraction = count_elements(self.layout.ranges(fit.trained)) / self.layout.size
-        return FitResult(
-            fit.vector, fit.loss, fit.samples, fit.steps, trained_fraction, fit.optimizer_state
+        trained_fraction = count_elements(self.layout.ranges(training.trained)) / self.layout.size
+        return LocalTrainingResult(
+            training.vector,
+            training.loss,
+            training.samples,
+            training.steps,
+            trained_fraction,
+            training.optimizer_state,
         )
 
     def training_plan(self, round: int, data: CurrentData) -> TrainingPlan:

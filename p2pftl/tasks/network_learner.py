@@ -19,12 +19,12 @@ from p2pftl.learning.augmentation import call_augmentation
 from p2pftl.learning.batching import split_into_batches
 from p2pftl.learning.config import CustomModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.learning.distillation.losses import fit_with_teachers
+from p2pftl.learning.distillation.losses import train_with_teachers
 from p2pftl.learning.head_cache import HeadCache
 from p2pftl.learning.interfaces import (
     Batch,
     CurrentData,
-    FitResult,
+    LocalTrainingResult,
     OptimizerState,
     Teacher,
 )
@@ -32,7 +32,7 @@ from p2pftl.learning.networks.custom_model import build_task_network, load_modul
 from p2pftl.learning.networks.deep_supervision import compute_mean_loss
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.precision import choose_device
-from p2pftl.learning.training_loop import FitKey, Objective, RowIndices, use_own_random_state
+from p2pftl.learning.training_loop import Objective, RowIndices, TrainingKey, use_own_random_state
 from p2pftl.learning.transfer import Phase
 from p2pftl.metrics import ImageMetric, compute_metrics
 from p2pftl.params import Vector
@@ -149,22 +149,22 @@ class NetworkLearner(LocalTask):
     peer_network: FlatModule | None = None
     head_cache: HeadCache | None = None
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train on the current data, and learn from `teachers` as the knowledge policy says.
 
         Raises:
-            FitDiverged: E340 if the loss or the parameters are not finite
+            TrainingDiverged: E340 if the loss or the parameters are not finite
             DataError: E304 if there are no training data
         """
         if not teachers or self.knowledge is None or self.peer_network is None:
-            return super().fit(vector, round, data, optimizer_state)
+            return super().train_locally(vector, round, data, optimizer_state)
         student = NetworkStudent(
             self.model,
             self.peer_network,
@@ -175,13 +175,13 @@ class NetworkLearner(LocalTask):
             policy=self.policy,
         )
         plan = self.training_plan(round, data)
-        return self.summarise_fit(
-            fit_with_teachers(
+        return self.summarise_training(
+            train_with_teachers(
                 student, teachers, self.knowledge, plan, self.transfer, optimizer_state
             )
         )
 
-    def make_objective(self, cohort: Any, recipe: Recipe, key: FitKey) -> NetworkObjective:
+    def make_objective(self, cohort: Any, recipe: Recipe, key: TrainingKey) -> NetworkObjective:
         is_augmented = recipe.shift or recipe.flip or recipe.augment  # no input comes twice
         cache = None if is_augmented else self.head_cache
         return NetworkObjective(self.model, self.policy, cohort, recipe, key, cache)
@@ -275,7 +275,7 @@ class NetworkObjective(Objective):
     policy: NetworkPolicy
     cohort: Any
     recipe: Recipe
-    key: FitKey
+    key: TrainingKey
     head_cache: HeadCache | None = None
     _phase_cache: HeadCache | None = field(default=None, init=False)
 

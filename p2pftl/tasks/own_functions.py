@@ -89,7 +89,7 @@ def _call(function: OwnFunction, key: str, *arguments: object) -> object:
 
 
 def _make_error(function: OwnFunction, key: str, problem: str, fix: str) -> ScenarioError:
-    where = f"fit.{key} = {function.file.stem}:{function.name}"
+    where = f"training.{key} = {function.file.stem}:{function.name}"
     return ScenarioError(codes.USER_CODE_FAILED, problem, where=where, fix=fix)
 
 

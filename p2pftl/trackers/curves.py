@@ -36,7 +36,7 @@ class CurveBuilder:
     def __init__(self) -> None:
         self.complete_rounds = 0
         self._rounds_done: dict[str, int] = {}  # of the twins that still work
-        self._liars: Collection[str] = ()  # scripted ones; they are not part of the means
+        self._attackers: Collection[str] = ()  # scripted ones; they are not part of the means
         self._last_steps: dict[str, int] = {}
         self._values: dict[int, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
 
@@ -45,8 +45,8 @@ class CurveBuilder:
         match event:
             case events.RunPlanned():
                 self._rounds_done = dict.fromkeys(event.facts["twins"], 0)
-                self._liars = event.facts.get("attacks", ())
-            case events.Fitted():
+                self._attackers = event.facts.get("attacks", ())
+            case events.TrainingFinished():
                 return self._add_values(event.twin, event.round, "train", {"loss": event.loss})
             case events.Scored():
                 return self._add_values(event.twin, event.round, event.split, event.metrics)
@@ -69,7 +69,7 @@ class CurveBuilder:
     ) -> list[Point]:
         points = self._make_points(f"{_clean_name(twin)}/{group}", round + 1, values)
         for name, step, value in points:
-            if step > self.complete_rounds and twin not in self._liars:
+            if step > self.complete_rounds and twin not in self._attackers:
                 self._values[step][name.partition("/")[2]].append(value)
         return points
 

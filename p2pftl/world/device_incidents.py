@@ -447,10 +447,10 @@ class MissedQa(LastingDeviceIncident):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LyingQa(LastingDeviceIncident):
+class FalsifiedQa(LastingDeviceIncident):
     """The daily scan of the QA phantom shows no fault, whatever is wrong with the scanner."""
 
-    kind: ClassVar[str] = "lying_qa"
+    kind: ClassVar[str] = "falsified_qa"
 
     def describe_event(self) -> str:
         return f"The phantom of {self.twin} shows no fault whatever is wrong"

@@ -35,7 +35,7 @@ class ParticipantDown:
         twin: name of the twin, or "cloud"
         start: virtual seconds
         stop: virtual seconds
-        why: reason that the sender of a lost frame is told
+        why: reason that the sender of a lost message is told
     """
 
     twin: str
@@ -46,7 +46,7 @@ class ParticipantDown:
 
 @dataclass(frozen=True)
 class LinkDown:
-    """No frame passes between the two `ends` in [start, stop)."""
+    """No message passes between the two `ends` in [start, stop)."""
 
     ends: frozenset[str]
     start: float
@@ -55,7 +55,7 @@ class LinkDown:
 
 @dataclass(frozen=True)
 class NetworkSplit:
-    """No frame passes between different groups in [start, stop).
+    """No message passes between different groups in [start, stop).
 
     Twins that are in no group form one more group.
     """
@@ -67,7 +67,7 @@ class NetworkSplit:
 
 @dataclass(frozen=True)
 class LinkSlowdown:
-    """Frames sent between the two `ends` in [start, stop) take `factor` times as long."""
+    """Messages sent between the two `ends` in [start, stop) take `factor` times as long."""
 
     ends: frozenset[str]
     start: float
@@ -282,7 +282,7 @@ class SlowLink:
         link: names of the two twins at its ends
         at: virtual time at which it begins, seconds
         until: virtual time at which it ends, seconds; null: never
-        factor: factor on the time that a frame takes
+        factor: factor on the time that a message takes
     """
 
     kind: ClassVar[str] = "slow_link"

@@ -15,24 +15,24 @@ The simulation needs a lookahead above 0.
 """
 
 RETRANSMISSION_TIMEOUTS = 1.0, 60.0
-"""Seconds until a frame is sent again, at first and at most; doubled each time (RFC 6298)."""
+"""Seconds until a message is sent again, at first and at most; doubled each time (RFC 6298)."""
 
 
 @dataclass(frozen=True)
 class Link:
     """A link between two participants, in virtual time.
 
-    A frame of `size` bytes takes latency + a random part of jitter + size / bandwidth. A latency
-    below one microsecond counts as one microsecond. A frame that does not get through is sent
+    A message of `size` bytes takes latency + a random part of jitter + size / bandwidth. A latency
+    below one microsecond counts as one microsecond. A message that does not get through is sent
     again, as TCP does, so it comes late; it is lost only after `timeout`.
 
     Attributes:
         latency: seconds
         bandwidth: bytes per second
-        jitter: largest additional delay, seconds; drawn uniformly for each frame
-        loss: probability that a frame does not get through and must be sent again
-        duplication: probability that a frame arrives twice
-        timeout: seconds for which the sender tries (TCP's user timeout, RFC 5482); 0: frames are
+        jitter: largest additional delay, seconds; drawn uniformly for each message
+        loss: probability that a message does not get through and must be sent again
+        duplication: probability that a message arrives twice
+        timeout: seconds for which the sender tries (TCP's user timeout, RFC 5482); 0: messages are
             datagrams, sent once
     """
 

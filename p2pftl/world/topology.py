@@ -268,7 +268,7 @@ def build_static_topology(
 def note_single_twin(names: Sequence[str]) -> tuple[str, ...]:
     """Return a warning if there is only one twin."""
     return (
-        (f"{codes.SINGLE_TWIN} one twin only: it learns alone, nothing is exchanged",)
+        (f"{codes.SINGLE_TWIN} one twin only: it trains locally, nothing is exchanged",)
         if len(names) == 1
         else ()
     )

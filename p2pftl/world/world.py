@@ -1,4 +1,4 @@
-"""The simulated world between the participants: delays and losses of frames, and downtimes."""
+"""The simulated world between the participants: delays and losses of messages, and downtimes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _LOSS_PRIORITY = ("left", "receiver crashed", "receiver down")
 
 @dataclass(frozen=True)
 class Transmission:
-    """Fate of one frame.
+    """Fate of one message.
 
     Attributes:
         arrives: virtual time of arrival; None if it is lost
@@ -86,12 +86,12 @@ class World:
         seq: int,
         patience: float = math.inf,
     ) -> Transmission:
-        """Return the fate of a frame.
+        """Return the fate of a message.
 
-        Incidents slow a frame down if they are active when it is sent. It does not get through a
+        Incidents slow a message down if they are active when it is sent. It does not get through a
         cut or a partition that is active at any moment of its flight, by chance, or if the receiver
         is down when it arrives. The sender then sends it again, after a time that doubles with each
-        attempt, until it runs out of patience or goes down itself. A frame that is under way when
+        attempt, until it runs out of patience or goes down itself. A message that is under way when
         its receiver crashes is lost. A duplicate arrives up to one latency later. The random
         numbers depend on (src, dst, round, seq) only.
 
@@ -101,7 +101,7 @@ class World:
             sent_at: virtual time of sending
             size: bytes
             round: round of the sender
-            seq: number of the frame
+            seq: number of the message
             patience: seconds after which the sender gives up, if the link does not earlier
         """
         link, factor = self.link(src, dst), self._slow_factor(src, dst, sent_at)
@@ -137,7 +137,7 @@ class World:
     def _list_attempts(
         self, src: str, sent_at: float, round_trip: float, patience: float
     ) -> Iterator[float]:
-        """Yield the times at which `src` sends a frame until it gives up (RFC 6298, section 5)."""
+        """Yield the times at which `src` sends a message until it gives up (RFC 6298)."""
         downs = [down.start for down in self._effects.down.get(src, ()) if down.start > sent_at]
         ends = min(sent_at + patience, *downs, math.inf)
         interval, longest = RETRANSMISSION_TIMEOUTS
@@ -199,7 +199,7 @@ class World:
         )
 
     def _find_link_failure(self, src: str, dst: str, start: float, stop: float) -> str:
-        """Return why no frame passes between the two in [start, stop], or ""."""
+        """Return why no message passes between the two in [start, stop], or ""."""
         for cut in self._effects.cut.get(frozenset((src, dst)), ()):
             if cut.start <= stop and start < cut.stop:
                 return "cut"
@@ -210,7 +210,7 @@ class World:
         return ""
 
     def _find_receiver_failure(self, name: str, sent_at: float, arrives: float) -> str:
-        """Return why `name` does not receive a frame with these times, or ""."""
+        """Return why `name` does not receive a message with these times, or ""."""
         reasons = set()
         for down in self._effects.down.get(name, ()):
             crashed_meanwhile = down.why == "receiver crashed" and sent_at < down.start <= arrives

@@ -1,4 +1,4 @@
-"""What liars send, among toy twins."""
+"""What attackers send, among toy twins."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from p2pftl import events
-from p2pftl.attacks.attacker_twin import LyingTwin
+from p2pftl.attacks.attacker_twin import AttackerTwin
 from p2pftl.attacks.data_poisoning import Backdoor, LabelFlip
-from p2pftl.attacks.interfaces import Attack, LiarView, ScriptedAttack, list_liars
+from p2pftl.attacks.interfaces import Attack, AttackerView, ScriptedAttack, list_attackers
 from p2pftl.attacks.model_poisoning import GaussianNoise, InnerProduct, LittleIsEnough, SignFlip
 from p2pftl.attacks.protocol import Impersonation, Silence
 from p2pftl.data.cohort import Cohort
@@ -24,7 +24,7 @@ from p2pftl.world.topologies import Complete
 from tests.simulation.test_resume import play_with_restarts
 from tests.toys import Pull, Toy, Wire, conduct, play, storm, toy
 
-LIAR, HONEST = "ct-01", ("ct-02", "ct-03", "ct-04")
+ATTACKER, HONEST = "ct-01", ("ct-02", "ct-03", "ct-04")
 
 
 @dataclass(frozen=True)
@@ -33,11 +33,11 @@ class AttackedToy(Toy):
 
     def __call__(self, name: str) -> Any:
         twin: Any = super().__call__(name)
-        if name not in list_liars(self.attacks):
+        if name not in list_attackers(self.attacks):
             return twin
         options = {"speed": twin.speed, "description": twin.description, "attacks": self.attacks}
         arguments = name, twin.task, self.terms, self.world, self.keys.get_keys(name)
-        return LyingTwin(*arguments, **options, train=range(10), classes=2)
+        return AttackerTwin(*arguments, **options, train=range(10), classes=2)
 
 
 def add_attacks(run: Toy, *attacks: ScriptedAttack) -> AttackedToy:
@@ -47,20 +47,26 @@ def add_attacks(run: Toy, *attacks: ScriptedAttack) -> AttackedToy:
 def make_run(attack: Attack, *times: float, **settings: Any) -> AttackedToy:
     settings = {"rounds": 1, "pace": Synchronous(4.0)} | settings
     run = toy(Complete(twins=4).build(1), **settings)
-    return add_attacks(run, ScriptedAttack(attack, (LIAR,), *times))
+    return add_attacks(run, ScriptedAttack(attack, (ATTACKER,), *times))
 
 
 def overhear(run: Toy, folder: Path, receiver: str) -> list[np.ndarray]:
-    """Return what the liar sent to `receiver`."""
+    """Return what the attacker sent to `receiver`."""
     wire = Wire()
     conduct(run, wire, folder)
-    frames = [frame for frame in wire.frames if (frame.sender, frame.receiver) == (LIAR, receiver)]
-    return [np.frombuffer(frame.payload, np.float32) for frame in frames]
+    messages = [
+        message
+        for message in wire.messages
+        if (message.sender, message.receiver) == (ATTACKER, receiver)
+    ]
+    return [np.frombuffer(message.payload, np.float32) for message in messages]
 
 
-def test_a_rushing_liar_lies_about_this_rounds_models_to_twins_and_cloud(tmp_path: Path) -> None:
-    models = np.array([Pull(name).initial_parameters() for name in (LIAR, *HONEST)])
-    run = make_run(LittleIsEnough(2), speeds={LIAR: 9.0}, cloud=CloudSettings(1, 9.0, 5.0))
+def test_a_rushing_attacker_lies_about_this_rounds_models_to_twins_and_cloud(
+    tmp_path: Path,
+) -> None:
+    models = np.array([Pull(name).initial_parameters() for name in (ATTACKER, *HONEST)])
+    run = make_run(LittleIsEnough(2), speeds={ATTACKER: 9.0}, cloud=CloudSettings(1, 9.0, 5.0))
     expected = models.mean(axis=0) - 2 * models.std(axis=0, ddof=1)
     is_weight = np.repeat(
         [kind != "statistic" for kind in Pull.layout.kinds], np.diff(Pull.layout.spans)[:, 0]
@@ -70,32 +76,32 @@ def test_a_rushing_liar_lies_about_this_rounds_models_to_twins_and_cloud(tmp_pat
         assert sent == pytest.approx(np.where(is_weight, expected, models[0]), abs=1e-5)
 
 
-def test_a_liar_lies_only_in_rounds_that_start_in_its_time(tmp_path: Path) -> None:
+def test_a_attacker_lies_only_in_rounds_that_start_in_its_time(tmp_path: Path) -> None:
     run = make_run(SignFlip(1e6), 0.1, 1.0, rounds=4, aggregator=NearestNeighbourAveraging())
     outcome = play(run, tmp_path / "first")
-    starts = [event.t for event in outcome.of(events.FitStarted) if event.twin == LIAR]
+    starts = [event.t for event in outcome.of(events.TrainingStarted) if event.twin == ATTACKER]
     lies = [abs(sent).max() > 1e3 for sent in overhear(run, tmp_path / "second", "ct-02")]
     assert lies == [0.1 <= t < 1.0 for t in starts] == [False, True, False, False]
     assert all(abs(vector).max() < 10 for vector in outcome.vectors.values())  # its own too
 
 
-def test_a_silent_liar_sends_nothing_and_is_missed(tmp_path: Path) -> None:
+def test_a_silent_attacker_sends_nothing_and_is_missed(tmp_path: Path) -> None:
     outcome = play(make_run(Silence(), rounds=2), tmp_path)
-    assert {event.twin for event in outcome.of(events.FrameSent)} == set(HONEST)
-    assert {e.missing for e in outcome.of(events.Merged) if e.twin != LIAR} == {(LIAR,)}
+    assert {event.twin for event in outcome.of(events.MessageSent)} == set(HONEST)
+    assert {e.missing for e in outcome.of(events.Merged) if e.twin != ATTACKER} == {(ATTACKER,)}
 
 
-def test_an_impostor_names_its_victim_in_frames_that_take_its_own_link(tmp_path: Path) -> None:
+def test_an_impostor_names_its_victim_in_messages_that_take_its_own_link(tmp_path: Path) -> None:
     wire = Wire()
     conduct(make_run(Impersonation("ct-02")), wire, tmp_path)
-    heads = [frame.head for frame in wire.frames if frame.sender == LIAR]
+    heads = [message.head for message in wire.messages if message.sender == ATTACKER]
     assert len(heads) == 3
     assert all(b"ct-02" in head and b"ct-01" not in head for head in heads)
 
 
 def test_a_model_of_another_shape_is_named(tmp_path: Path) -> None:
     class Short(Attack):
-        def forge_model(self, view: LiarView) -> Any:
+        def forge_model(self, view: AttackerView) -> Any:
             return view.own[:1]
 
     with pytest.raises(P2pftlError, match=r"E160.*Short\.forge_model"):
@@ -116,8 +122,8 @@ def test_attacks_continue_from_checkpoints_through_all_faults(tmp_path: Path) ->
 def test_attacks_on_models_follow_their_formulas_and_spare_statistics() -> None:
     own, start, other = np.array([[3, 3], [1, 1], [5, 5]], np.float32)
     is_statistic = np.array([False, True])
-    view = LiarView(own, start, {"a": other}, is_statistic, np.random.default_rng(0))
-    alone = LiarView(own, start, {}, is_statistic, view.generator)
+    view = AttackerView(own, start, {"a": other}, is_statistic, np.random.default_rng(0))
+    alone = AttackerView(own, start, {}, is_statistic, view.generator)
     assert SignFlip(2).forge_model(view).tolist() == [-6, 3]
     assert InnerProduct(2).forge_model(view).tolist() == [-5, 3]
     assert LittleIsEnough(2).forge_model(alone).tolist() == [-1, 3]

@@ -19,7 +19,12 @@ from p2pftl.scenario.load import load_scenario
 from tests.runs import ROOT, Ran, finished, here
 
 SCENARIO = ROOT / "scenarios" / "attack.yaml"
-SMALL = ["topology={use: complete, twins: 4}", "data.images=320", "rounds=5", "aggregator.liars=1"]
+SMALL = [
+    "topology={use: complete, twins: 4}",
+    "data.images=320",
+    "rounds=5",
+    "aggregator.attackers=1",
+]
 BACKDOOR = "attacks=[{use: backdoor, twins: [ct-01], boost: 4}]"
 
 
@@ -45,41 +50,48 @@ def describe(*settings: str) -> Any:
         (["attacks=[{use: noise, twins: [ct-01], at: 5, until: 4}]"], "E121"),
         (["attacks=[{use: impersonation, twins: [ct-01], victim: cloud}]"], "E120.*another"),
         (["attacks=[{use: backdoor, twins: [ct-01], target: 4}]"], r"E161.*3 \(vessel\)"),
-        (["topology.twins=3", "aggregator.liars=1"], "E162"),
+        (["topology.twins=3", "aggregator.attackers=1"], "E162"),
         ([BACKDOOR.replace("}]", "}, {use: backdoor, twins: [ct-02], target: 1}]")], "E163"),
         (
-            ["topology.twins=8", "aggregator={use: krum, liars: 2}"],
-            "E130.*krum stands 1 liar of 5 neighbours, not 2",
+            ["topology.twins=8", "aggregator={use: krum, attackers: 2}"],
+            "E130.*krum stands 1 attacker of 5 neighbours, not 2",
         ),
-        (["partners={use: random, k: 1}", "aggregator.liars=3"], "E130"),
-        (["cloud={use: robust, rule: {use: krum, liars: 4}}"], "E130.*3 liars of 9 uploads, not 4"),
+        (["partners={use: random, k: 1}", "aggregator.attackers=3"], "E130"),
+        (
+            ["cloud={use: robust, rule: {use: krum, attackers: 4}}"],
+            "E130.*3 attackers of 9 uploads, not 4",
+        ),
         (["cloud={use: robust, rule: nna}"], "E128.*allowed: geometric_median"),
         (["knowledge=prototypes"], "E128.*needs the mean"),
     ],
 )
-def test_mistakes_are_named(settings: list[str], message: str) -> None:
-    with pytest.raises(P2pftlError, match=message):
+def test_mistakes_are_named(settings: list[str], envelope: str) -> None:
+    with pytest.raises(P2pftlError, match=envelope):
         build_federation(load_scenario(SCENARIO, settings))
 
 
 @pytest.mark.parametrize(
     ("settings", "warning"),
     [
-        (["aggregator.liars=1"], "nna stands 1 liar of 6 neighbours, not 2: the attacks may ruin"),
-        (["aggregator=weighted_mean"], "is not known to stand liars, and there are 2 of 6"),
-        (["cloud=fedavg"], "the cloud's fedavg is not known to stand liars"),
-        (["cloud={use: robust, rule: trimmed_mean}"], "stands 1 liar of 9 uploads, not 3"),
         (
-            ["aggregator.liars=3", "attacks=[{use: silence, twins: [ct-01]}]"],
+            ["aggregator.attackers=1"],
+            "nna stands 1 attacker of 6 neighbours, not 2: the attacks may ruin",
+        ),
+        (["aggregator=weighted_mean"], "is not known to stand attackers, and there are 2 of 6"),
+        (["cloud=fedavg"], "the cloud's fedavg is not known to stand attackers"),
+        (["cloud={use: robust, rule: trimmed_mean}"], "stands 1 attacker of 9 uploads, not 3"),
+        (
+            ["aggregator.attackers=3", "attacks=[{use: silence, twins: [ct-01]}]"],
             "needs 6 updates, and merges nothing in rounds with fewer",
         ),
         (
             [
                 "topology={use: ring, twins: 6}",
-                "aggregator.liars=1",
+                "aggregator.attackers=1",
                 "attacks=[{use: noise, twins: [ct-01, ct-04]}]",
             ],
-            "E210 the liars cut the honest twins into 2 groups: ct-02 and ct-03 | ct-05 and ct-06",
+            "E210 the attackers cut the honest twins into 2 groups: ct-02 and ct-03 | ct-05 and"
+            " ct-06",
         ),
     ],
 )
@@ -89,11 +101,11 @@ def test_the_plan_warns_of_more_than_a_rule_stands(settings: list[str], warning:
 
 
 def test_the_plan_is_quiet_where_the_rules_stand_the_attacks() -> None:
-    stands = ["nna stands 2 liars of 6 neighbours (every twin)"]
+    stands = ["nna stands 2 attackers of 6 neighbours (every twin)"]
     assert describe() == {"stands": stands, "warnings": []}
     assert not describe("aggregator=median", "cloud=robust")["warnings"]
     in_turn = "attacks=[{use: ipm, twins: [ct-01], until: 5}, {use: ipm, twins: [ct-02], at: 5}]"
-    assert not describe("aggregator.liars=1", in_turn)["warnings"]
+    assert not describe("aggregator.attackers=1", in_turn)["warnings"]
     assert describe("aggregator=weighted_mean", "attacks=[]") is None
 
 
@@ -102,30 +114,30 @@ def test_validate_and_plan_say_what_a_scenario_does_not_protect() -> None:
         printed = CliRunner().invoke(app, [command, str(SCENARIO), *set_keys(*settings)]).stdout
         return " ".join(printed.replace("│", "").split())
 
-    assert "warning E164 nna stands 1 liar of 6" in say("validate", "aggregator.liars=1")
-    plan = say("plan", *SMALL, "attacks.0.at=900", "screen=false", "security.seal=off")
-    assert "frames signed with new keys, not sealed; no screen" in plan
+    assert "warning E164 nna stands 1 attacker of 6" in say("validate", "aggregator.attackers=1")
+    plan = say("plan", *SMALL, "attacks.0.at=900", "update_filter=false", "security.encrypt=off")
+    assert "messages signed with new keys, not encrypted; no screen" in plan
     assert "E119 attack at 900 s may never happen" in plan
 
 
-def test_a_run_names_its_liars_and_scores_the_honest_twins(tmp_path: Path) -> None:
-    ran = run(tmp_path / "run", *SMALL, "aggregator=weighted_mean", BACKDOOR, "control=true")
+def test_a_run_names_its_attackers_and_scores_the_honest_twins(tmp_path: Path) -> None:
+    ran = run(tmp_path / "run", *SMALL, "aggregator=weighted_mean", BACKDOOR, "local_baseline=true")
     summary = ran.summary
-    assert (ran.code, summary["liars"]) == (3, {"ct-01": ["backdoor"]})  # the mean merged it
+    assert (ran.code, summary["attackers"]) == (3, {"ct-01": ["backdoor"]})  # the mean merged it
     honest = [summary["twins"][name]["test"] for name in ("ct-02", "ct-03", "ct-04")]
     for key in ("accuracy", "backdoor_accuracy"):
         assert summary["mean"][key] == fmean(scores[key] for scores in honest)
-    assert summary["mean"]["backdoor_accuracy"] > 0.9 > summary["control"]["mean"][key]
-    assert summary["control"]["pairs"] == 3
+    assert summary["mean"]["backdoor_accuracy"] > 0.9 > summary["local_baseline"]["mean"][key]
+    assert summary["local_baseline"]["pairs"] == 3
     assert "ct-01" not in build_history((0.0, event) for event in ran.events()).scores["test"]
     for text in (ran.out, ran.page):
-        assert "ct-01 lies by backdoor" in text
+        assert "ct-01 attacks with backdoor" in text
         assert "of the honest twins" in text
         assert "backdoor success rate" in text
-        assert "weighted_mean is not known to stand liars" in text
+        assert "weighted_mean is not known to stand attackers" in text
     assert "Nobody suspected ct-01." in ran.page
-    assert ran.page.count('class="liar"') == 1
-    assert "<b " not in ran.page.partition("ct-01 (liar)")[2].partition("</tr>")[0]  # no ▲ or ▼
+    assert ran.page.count('class="attacker"') == 1
+    assert "<b " not in ran.page.partition("ct-01 (attacker)")[2].partition("</tr>")[0]  # no ▲ or ▼
     assert load_scenario(ran.folder / "scenario.yaml").attacks[0].attack.boost == 4
 
 
@@ -155,8 +167,8 @@ def test_a_comparison_counts_the_same_honest_twins_in_all_variants(tmp_path: Pat
 
 @pytest.mark.slow
 def test_a_robust_rule_stands_what_ruins_the_mean(tmp_path: Path) -> None:
-    assert run(tmp_path / "nna", "screen=false").summary["mean"]["accuracy"] > 0.8
-    plain = run(tmp_path / "mean", "screen=false", "aggregator=weighted_mean")
+    assert run(tmp_path / "nna", "update_filter=false").summary["mean"]["accuracy"] > 0.8
+    plain = run(tmp_path / "mean", "update_filter=false", "aggregator=weighted_mean")
     assert plain.summary["mean"]["accuracy"] < 0.4
 
 

@@ -19,7 +19,7 @@ from tests.runs import here
 
 OVERFITTED: dict[str, Any] = {
     "data": {"use": "by_heart:Noise", "patients": 120, "test": 0.05, "validation": 0.5},
-    "fit": {"optimizer": "adam", "lr": 0.02, "batch": 64, "epochs": 4},
+    "training": {"optimizer": "adam", "lr": 0.02, "batch": 64, "epochs": 4},
     "checkpoint": {"seconds": None},
 }
 

@@ -20,7 +20,8 @@ from p2pftl.cli.main import ErrorHandlingGroup, app
 from p2pftl.errors import ScenarioError, UsageError
 
 GOOD = (
-    "rounds: 5\nseed: 7\ntopology: {use: ring, twins: 8}\ndata: {use: phantom}\nvariants: {alone:"
+    "rounds: 5\nseed: 7\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\nvariants:"
+    " {alone:"
     " {partners: none}}\n"
 )
 ROOT = Path(__file__).parents[2]

@@ -35,8 +35,8 @@ name: eight
 seed: 4
 rounds: 3
 topology: {use: ring, twins: 8}
-data: {use: phantom, patients: 90, slices: 3, split: {use: dirichlet, alpha: 0.7}}
-fit: {batch: 8, epochs: 2}
+data: {use: synthetic_ct, patients: 90, slices: 3, split: {use: dirichlet, alpha: 0.7}}
+training: {batch: 8, epochs: 2}
 cloud: {use: fedavg, every: 2}
 twins: {ct-03: {vendor: GE, kernel: bone, dose: 0.5}, ct-05: {speed: 0.5}}
 incidents:
@@ -98,27 +98,27 @@ def test_pooled_sees_as_many_images_with_epochs(method: Scenario) -> None:
     apart, together = compile_plan(method), compile_plan(make_pooled_bound(method))
     lesson = apart.transfer.plan(0, apart.layout)
     (whole,) = together.shards.values()
-    assert samples_seen(together.scenario.fit, lesson, len(whole.train)) == sum(
-        samples_seen(method.fit, lesson, len(shard.train)) for shard in apart.shards.values()
+    assert samples_seen(together.scenario.training, lesson, len(whole.train)) == sum(
+        samples_seen(method.training, lesson, len(shard.train)) for shard in apart.shards.values()
     )
 
 
 @pytest.mark.parametrize("steps", [1, 5, 12, 40])
 def test_pooled_sees_the_nearest_number_of_images_with_steps(method: Scenario, steps: int) -> None:
-    method = replace(method, fit=replace(method.fit, steps=steps))
+    method = replace(method, training=replace(method.training, steps=steps))
     apart = compile_plan(method)
     lesson = apart.transfer.plan(0, apart.layout)
     target = sum(
-        samples_seen(method.fit, lesson, len(shard.train)) for shard in apart.shards.values()
+        samples_seen(method.training, lesson, len(shard.train)) for shard in apart.shards.values()
     )
-    found = match_training_budget(make_pooled_bound(method), apart).fit
+    found = match_training_budget(make_pooled_bound(method), apart).training
     whole = sum(len(shard.train) for shard in apart.shards.values())
 
     def off(count: int | None) -> int:
         return abs(samples_seen(replace(found, steps=count), lesson, whole) - target)
 
     assert found.steps is not None
-    assert off(found.steps) <= method.fit.batch
+    assert off(found.steps) <= method.training.batch
     assert off(found.steps) <= min(off(found.steps + 1), off(max(1, found.steps - 1)))
 
 

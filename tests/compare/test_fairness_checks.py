@@ -23,7 +23,7 @@ name: four
 seed: 4
 rounds: 3
 topology: {use: ring, twins: 4}
-data: {use: phantom, patients: 60, split: {use: dirichlet, alpha: 0.7}}
+data: {use: synthetic_ct, patients: 60, split: {use: dirichlet, alpha: 0.7}}
 """
 
 
@@ -42,7 +42,7 @@ def at(folder: Path, *changes: str) -> FairnessConditions:
         ["topology.use=complete"],
         ["transfer={use: fedprox, mu: 0.1}"],
         ["aggregator=age_weighted"],
-        ["fit.lr=0.2"],
+        ["training.lr=0.2"],
         ["twins={ct-01: {speed: 0.1}}"],
     ],
 )
@@ -57,21 +57,24 @@ def test_methods_that_differ_in_exchange_alone_stand_on_the_same_footing(
     [
         (["rounds=5"], ["does 5 rounds instead of 3"]),
         (
-            ["fit.epochs=2"],
-            ["has fit.epochs 2, fit.batch 16 instead of fit.epochs 1, fit.batch 16"],
+            ["training.epochs=2"],
+            [
+                "has training.epochs 2, training.batch 16 instead of training.epochs 1,"
+                " training.batch 16"
+            ],
         ),
         (["links.loss=0.2"], ["has other links"]),
         (
-            ["knowledge=discriminant", "transfer=head"],
-            ["has a head from class sums (knowledge: discriminant or closed_form)"],
+            ["knowledge=lda", "transfer=head"],
+            ["has a head from class sums (knowledge: lda or fed3r)"],
         ),
         (
-            ["knowledge=closed_form"],
-            ["has a head from class sums (knowledge: discriminant or closed_form)"],
+            ["knowledge=fed3r"],
+            ["has a head from class sums (knowledge: lda or fed3r)"],
         ),
         (["fine_tune=1"], ["has fine_tune 1 instead of 0"]),
-        (["fit.own_prior=true"], ["has fit.own_prior True instead of False"]),
-        (["fit.loss=balanced"], ["has fit.loss balanced instead of cross_entropy"]),
+        (["training.own_prior=true"], ["has training.own_prior True instead of False"]),
+        (["training.loss=balanced"], ["has training.loss balanced instead of cross_entropy"]),
         (["model.backbone=resnet18"], ["starts from other parameters"]),
         (["data.split.alpha=0.5"], ["learns from other studies"]),
         (["data.patients=64"], ["is tested on other images", "learns from other studies"]),

@@ -35,8 +35,8 @@ name: quick
 seed: 4
 rounds: 2
 topology: {use: complete, twins: 2}
-data: {use: phantom, patients: 16, slices: 1}
-fit: {batch: 8, steps: 2}
+data: {use: synthetic_ct, patients: 16, slices: 1}
+training: {batch: 8, steps: 2}
 variants:
   fedavg: {partners: none, cloud: {use: fedavg, every: 1}}
 seeds: [1, 2]
@@ -272,7 +272,7 @@ def test_a_sweep_compares_the_points_of_a_grid(tmp_path: Path) -> None:
     file, out = tmp_path / "quick.yaml", tmp_path / "out"
     file.write_text(QUICK, encoding="utf-8")
     code, text, err = run_pool_command(
-        "sweep", file, "--grid", "fit.lr=0.01,0.1", "--seeds", 1, "--out", out
+        "sweep", file, "--grid", "training.lr=0.01,0.1", "--seeds", 1, "--out", out
     )
     assert (code, err) == (0, "")
     assert "differences to lr-0.01" in text

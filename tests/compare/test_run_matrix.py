@@ -25,8 +25,8 @@ name: tiny
 seed: 4
 rounds: 3
 topology: {use: complete, twins: 3}
-data: {use: phantom, patients: 40, slices: 1}
-control: true
+data: {use: synthetic_ct, patients: 40, slices: 1}
+local_baseline: true
 variants:
   fedavg: {partners: none, cloud: {use: fedavg, every: 1}}
   more: {rounds: 5}
@@ -49,7 +49,7 @@ def test_the_plain_scenario_comes_first_and_is_called_base(tiny: Path) -> None:
     ]  # fmt: skip
     assert found[1].description == "partners: none, cloud: fedavg (every 1)"
     assert not any(
-        one.scenario.control or one.scenario.variants or one.scenario.seeds for one in found
+        one.scenario.local_baseline or one.scenario.variants or one.scenario.seeds for one in found
     )
 
 
@@ -122,7 +122,7 @@ def test_a_grid_has_a_variant_per_point(tiny: Path) -> None:
             [
                 "variants={}",
                 "seeds=[]",
-                "control=false",
+                "local_baseline=false",
                 "models=none",
                 "rounds=3",
                 "data.split={use: dirichlet, alpha: 0.3}",
@@ -152,7 +152,7 @@ def test_seeds_are_read_where_only_the_grid_makes_a_scenario_whole(tiny: Path) -
 @pytest.mark.parametrize(
     ("axes", "code"),
     [
-        ([f"rounds={MANY}", f"fit.steps={MANY}"], "1,681 points; allowed: up to 1000"),
+        ([f"rounds={MANY}", f"training.steps={MANY}"], "1,681 points; allowed: up to 1000"),
         (["rounds"], "E613"), (["=1"], "E613"), (["rounds=1,,2"], "E613"), (["rounds=2,2"], "E613"),
         (["rouds=1,2"], "E109"), (["rounds=1,x"], "E1"),
     ],

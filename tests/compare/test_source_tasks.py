@@ -76,8 +76,8 @@ def test_a_source_that_is_done_elsewhere_is_not_run(file: Path, tmp_path: Path) 
 
 
 def test_keys_that_change_together_are_one_axis(file: Path) -> None:
-    found = expand_grid(file, (), ["rounds,fit.batch=[10,1],[5,2]", "topology.twins=2,3"])
-    assert [(one.scenario.rounds, one.scenario.fit.batch, one.name) for one in found] == [
+    found = expand_grid(file, (), ["rounds,training.batch=[10,1],[5,2]", "topology.twins=2,3"])
+    assert [(one.scenario.rounds, one.scenario.training.batch, one.name) for one in found] == [
         (10, 1, "rounds-10_batch-1_twins-2"), (10, 1, "rounds-10_batch-1_twins-3"),
         (5, 2, "rounds-5_batch-2_twins-2"), (5, 2, "rounds-5_batch-2_twins-3"),
     ]  # fmt: skip
@@ -86,9 +86,9 @@ def test_keys_that_change_together_are_one_axis(file: Path) -> None:
 @pytest.mark.parametrize(
     "axis",
     [
-        "rounds,fit.epochs=10,1",
-        "rounds,fit.epochs=[10]",
-        "rounds,fit.epochs=[10,1],[5]",
+        "rounds,training.epochs=10,1",
+        "rounds,training.epochs=[10]",
+        "rounds,training.epochs=[10,1],[5]",
         "rounds,=[1,2]",
     ],
 )
@@ -132,7 +132,7 @@ def test_a_comparison_runs_the_source_first_and_once_and_goes_on_with_it(tmp_pat
 def test_where_the_source_fails_its_cells_say_so_and_the_others_run(tmp_path: Path) -> None:
     path = pair(
         tmp_path,
-        stage={"fit": {"lr": 100.0, "momentum": 0.99, "batch": 4, "steps": 20}},
+        stage={"training": {"lr": 100.0, "momentum": 0.99, "batch": 4, "steps": 20}},
         variants={"scratch": {"source": None}},
     )
     result = CliRunner().invoke(

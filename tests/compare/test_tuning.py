@@ -18,8 +18,8 @@ from tests.compare.test_run_matrix import TINY
 TUNE = """
 tune:
   trials: 3
-  values: {fit.lr: [0.001, 0.01, 0.1]}
-  variants: {more: {fit.batch: [4, 8]}}
+  values: {training.lr: [0.001, 0.01, 0.1]}
+  variants: {more: {training.batch: [4, 8]}}
 """
 
 
@@ -49,10 +49,10 @@ def finish(cell: Cell, accuracy: float, loss: float) -> None:
 def test_every_variant_has_as_many_trials_and_they_differ(file: Path) -> None:
     trials = plan_trials(file)
     assert {name: len(own) for name, own in trials.items()} == {"base": 3, "fedavg": 3, "more": 3}
-    assert [trial.variant.scenario.fit.lr for trial in trials["fedavg"]] == [0.001, 0.01, 0.1]
+    assert [trial.variant.scenario.training.lr for trial in trials["fedavg"]] == [0.001, 0.01, 0.1]
     points = [tuple(trial.point.items()) for trial in trials["more"]]
     assert len(set(points)) == 3
-    assert {key for key, _ in points[0]} == {"fit.lr", "fit.batch"}
+    assert {key for key, _ in points[0]} == {"training.lr", "training.batch"}
     assert [trial.point for trial in plan_trials(file)["more"]] == [
         trial.point for trial in trials["more"]
     ]
@@ -64,8 +64,8 @@ def test_the_best_on_validation_data_is_used_and_the_loss_decides_a_tie(file: Pa
     finish(cells[0], 0.7, 0.5)
     finish(cells[1], 0.7, 0.4)
     (tuned,), results = choose_settings(rows, trials, cells)
-    assert tuned.scenario.fit.lr == 0.01
-    assert tuned.description.endswith("tuned: fit.lr 0.01")
+    assert tuned.scenario.training.lr == 0.01
+    assert tuned.description.endswith("tuned: training.lr 0.01")
     assert (tuned.name, tuned.scenario.name) == ("base", "tiny")
     assert [(item.value, item.chosen) for item in results] == [
         (0.7, False),
@@ -81,7 +81,7 @@ def test_another_metric_may_choose(file: Path) -> None:
     finish(cells[0], 0.8, 0.5)
     finish(cells[1], 0.7, 0.4)
     (tuned,), _ = choose_settings(rows, trials, cells)
-    assert tuned.scenario.fit.lr == 0.01
+    assert tuned.scenario.training.lr == 0.01
     with pytest.raises(ScenarioError, match="dice is not measured"):
         plan_trials(file, "tune.metric=dice")
 
@@ -89,8 +89,8 @@ def test_another_metric_may_choose(file: Path) -> None:
 def test_too_few_values_and_unknown_keys_are_refused(file: Path) -> None:
     with pytest.raises(ScenarioError, match="base has 3 combinations of values for 4 trials"):
         plan_trials(file, "tune.trials=4")
-    with pytest.raises(P2pftlError, match=r"fit\.rate"):
-        plan_trials(file, "tune.values={fit.rate: [1, 2, 3]}")
+    with pytest.raises(P2pftlError, match=r"training\.rate"):
+        plan_trials(file, "tune.values={training.rate: [1, 2, 3]}")
 
 
 def test_a_sweep_is_tuned_where_only_the_grid_makes_a_scenario_whole(tmp_path: Path) -> None:
@@ -104,6 +104,6 @@ def test_a_sweep_is_tuned_where_only_the_grid_makes_a_scenario_whole(tmp_path: P
 
 
 def test_settings_for_a_variant_that_does_not_exist_are_refused(file: Path, tmp_path: Path) -> None:
-    settings = ["tune.variants={mroe: {fit.batch: [4]}}"]
+    settings = ["tune.variants={mroe: {training.batch: [4]}}"]
     with pytest.raises(UsageError, match="mroe: no such variant"):
         run_comparison(ComparisonOptions(file, settings, out=tmp_path / "out"))

@@ -14,8 +14,8 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError
 from p2pftl.synthetic.anatomy.outlines import STRUCTURES
-from p2pftl.synthetic.sources.slices import PhantomSlices
-from p2pftl.synthetic.sources.volumes import PhantomVolumes
+from p2pftl.synthetic.sources.slices import SyntheticSlices
+from p2pftl.synthetic.sources.volumes import SyntheticVolumes
 from tests.data.ct_file import elements, write
 
 TABLE = "file,opacity,dose,note\n0,1,2.5,x\n1,0,,y\n2,,-1e3,z\n"
@@ -86,9 +86,9 @@ def test_targets_need_a_table(pictures: Path) -> None:
         Images(str(pictures), targets=("dose",)).list_samples({}, 0)
 
 
-def test_the_phantom_knows_what_a_slice_shows(phantoms: Path) -> None:
-    settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(phantoms)}
-    source = PhantomSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]
+def test_the_phantom_knows_what_a_slice_shows(synthetic_cache: Path) -> None:
+    settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(synthetic_cache)}
+    source = SyntheticSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]
     scanners = {"ct-01": Scanner()}
     catalogue = source.list_samples(scanners, 1)
     assert (len(catalogue.samples), catalogue.amounts) == (32, ("affected_lung",))
@@ -97,7 +97,7 @@ def test_the_phantom_knows_what_a_slice_shows(phantoms: Path) -> None:
     (found,) = source.prepare({"ct-01": shard}, scanners, 1, lambda *_: None).values()
     assert found.own_test == found.test[:4]
     cohort = source.read(found.train)
-    volumes = PhantomVolumes(**settings, contoured=1.0)  # type: ignore[arg-type]
+    volumes = SyntheticVolumes(**settings, contoured=1.0)  # type: ignore[arg-type]
     whole = Shard((volumes.list_samples(scanners, 1).samples[0],), (), ())
     prepared = volumes.prepare({"ct-01": whole}, scanners, 1, lambda *_: None)["ct-01"]
     truth = volumes.read(prepared.train)
@@ -113,8 +113,10 @@ def test_the_phantom_knows_what_a_slice_shows(phantoms: Path) -> None:
     assert (mean, deviation) == (cohort.targets[:, 0].mean(), cohort.targets[:, 0].std() or 1)
 
 
-def test_a_site_does_not_know_what_it_did_not_contour(phantoms: Path) -> None:
-    source = PhantomSlices(patients=4, slices=8, size=32, contoured=0.4, cache=str(phantoms))
+def test_a_site_does_not_know_what_it_did_not_contour(synthetic_cache: Path) -> None:
+    source = SyntheticSlices(
+        patients=4, slices=8, size=32, contoured=0.4, cache=str(synthetic_cache)
+    )
     scanners = {f"ct-0{number}": Scanner() for number in (1, 2, 3)}
     samples = source.list_samples(scanners, 1).samples
     shards = {name: Shard(samples[:8], (), samples[8:16]) for name in scanners}

@@ -86,14 +86,14 @@ def _find_missing_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterator[
     """Find rounds that a twin repeats or leaves out without a reason.
 
     A revived twin begins again after its saved state. With a synchronous pace a twin that was
-    offline or slow joins the round of others, who have sent a frame in it. Only the last round of a
-    twin may be left out: its state is saved before the round is reported.
+    offline or slow joins the round of others, who have sent a message in it. Only the last round of
+    a twin may be left out: its state is saved before the round is reported.
     """
     completed: dict[str, int] = defaultdict(int)
     has_gap: dict[str, bool] = {}
     latest_sent = 0
     for event in outcome.events:
-        if isinstance(event, events.FrameSent):
+        if isinstance(event, events.MessageSent):
             latest_sent = max(latest_sent, event.round)
         if isinstance(event, events.Revived):
             has_gap[event.twin] = event.round > completed[event.twin]
@@ -109,23 +109,23 @@ def _find_missing_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterator[
 
 
 def _find_cut_crossings(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
-    """Find frames that were on a link while it was cut."""
+    """Find messages that were on a link while it was cut."""
     for event in outcome.events:
-        if isinstance(event, events.FrameHeard):
+        if isinstance(event, events.MessageReceived):
             ends = {event.sender, event.twin}
             # it may have been sent again, but no later than this
             sent_at = event.t - scenario.toy.world.min_latency(event.sender, event.twin)
             for incident in scenario.toy.world.incidents:
                 start, stop = incident.time_span()
                 if sent_at < stop and start <= event.t and _separates(incident, ends):
-                    yield f"a frame of {event.sender} reaches {event.twin} across a {incident.kind}"
+                    yield f"{event.sender} reaches {event.twin} across a {incident.kind}"
 
 
 def _find_wrong_sizes(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
-    """Find rounds whose size is not that of their frames."""
+    """Find rounds whose size is not that of their messages."""
     sent: dict[str, int] = defaultdict(int)
     for event in outcome.events:
-        if isinstance(event, events.FrameSent):
+        if isinstance(event, events.MessageSent):
             sent[event.twin] += event.bytes
         elif isinstance(event, events.Revived):
             sent[event.twin] = 0
@@ -134,10 +134,10 @@ def _find_wrong_sizes(outcome: Outcome, scenario: FaultScenario) -> Iterator[str
 
 
 def _find_false_accusations(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
-    """Find frames that are refused as lies, although all participants are honest."""
-    for event in outcome.of(events.FrameRefused):
+    """Find messages that are refused as lies, although all participants are honest."""
+    for event in outcome.of(events.MessageRefused):
         if event.code in DISHONEST_CODES:
-            yield f"{event.twin} calls {event.sender} a liar: {event.reason}"
+            yield f"{event.twin} calls {event.sender} an attacker: {event.reason}"
 
 
 def _separates(incident: object, ends: set[str]) -> bool:
@@ -150,7 +150,7 @@ def _separates(incident: object, ends: set[str]) -> bool:
 
 
 def _find_unreached_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
-    """Find a skip that would be blamed on liars, although there are none."""
+    """Find a skip that would be blamed on attackers, although there are none."""
     check = RoundCheck(frozenset())
     for event in outcome.events:
         check(event)

@@ -1,4 +1,4 @@
-"""Adds up the push-sum mass of a whole run: of its twins, and of all frames on their way."""
+"""Adds up the push-sum mass of a whole run: of its twins, and of all messages on their way."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Message, QueueEventKind
+from p2pftl.protocol.event_queue import Envelope, QueueEventKind
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
-from p2pftl.protocol.transport.messages import read_frame_header
+from p2pftl.protocol.transport.messages import read_message_header
 from tests.fault_simulator.merges import MergeLog
 
 
 def sum_mass(
-    logs: Mapping[str, MergeLog], sent: Iterable[Message]
+    logs: Mapping[str, MergeLog], sent: Iterable[Envelope]
 ) -> tuple[float, npt.NDArray[np.float64]]:
     """Return the sum of all masses, and of all models times their mass.
 
@@ -32,9 +32,9 @@ def sum_mass(
 
 
 def _list_masses(
-    logs: Mapping[str, MergeLog], sent: Iterable[Message]
+    logs: Mapping[str, MergeLog], sent: Iterable[Envelope]
 ) -> Iterator[tuple[float, Vector]]:
-    messages = {message.message_id: message for message in sent}
+    envelopes = {envelope.envelope_id: envelope for envelope in sent}
     for log in logs.values():
         twin = log.twin
         yield twin.shared_model.mass, twin.vector
@@ -44,16 +44,16 @@ def _list_masses(
         queued = [
             entry.content
             for entry in twin.event_queue.entries
-            if entry.key[1] is QueueEventKind.FRAME
+            if entry.key[1] is QueueEventKind.MESSAGE
         ]
-        messages |= {message.message_id: message for message in queued}
-    for message in messages.values():
-        log = logs[message.receiver]
-        if message.message_id not in log.accepted:
-            assert message.payload is not None
+        envelopes |= {envelope.envelope_id: envelope for envelope in queued}
+    for envelope in envelopes.values():
+        log = logs[envelope.receiver]
+        if envelope.envelope_id not in log.accepted:
+            assert envelope.payload is not None
             expectation = log.twin.mailbox.expectation
-            header = read_frame_header(message.head, message.payload.data, expectation)
+            header = read_message_header(envelope.head, envelope.payload.data, expectation)
             if not header.withheld:
                 codec = expectation.codecs[header.kind]
-                values = codec.decode(message.payload.data, expectation.layout.size).values
+                values = codec.decode(envelope.payload.data, expectation.layout.size).values
                 yield header.mass, values

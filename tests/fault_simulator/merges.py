@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl.protocol.interfaces import Aggregator, SharedModel, WeightedUpdate
-from p2pftl.protocol.messaging import number_frame
+from p2pftl.protocol.messaging import number_message
 from p2pftl.protocol.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.protocol.twin import Twin
 from tests.fault_simulator.violation import InvariantViolation
@@ -24,9 +24,9 @@ class MergeLog:
     Attributes:
         twin: the twin as it runs now
         taken: updates that left its mailbox for the merge that comes next
-        accepted: frames that its mailbox accepted
+        accepted: messages that its mailbox accepted
         unusable: accepted updates that came too late to be merged
-        merged: number of completed rounds at the merge, by frame
+        merged: number of completed rounds at the merge, by message
         incarnations: latest incarnation of each sender that the twin has heard since it started
     """
 
@@ -52,19 +52,21 @@ class MergeLog:
         return MergeLog(self.twin, (), accepted, unusable, merged)
 
     def add_accepted(self, update: ReceivedUpdate) -> None:
-        """Take note of an accepted frame, and check that its sender has not been revived since."""
-        header, frame = update.header, identify_frame(update)
+        """Record an accepted message, and check that its sender has not been revived since."""
+        header, message = update.header, identify_message(update)
         if header.incarnation < self.incarnations.get(header.sender, 0):
-            raise InvariantViolation(f"{self.twin.name} accepts frame {frame} of a dead process")
+            raise InvariantViolation(
+                f"{self.twin.name} accepts message {message} of a dead process"
+            )
         self.incarnations[header.sender] = header.incarnation
-        self.accepted.add(frame)
-        self.unusable[frame] = update
+        self.accepted.add(message)
+        self.unusable[message] = update
 
     def check_updates(self, updates: Sequence[WeightedUpdate]) -> None:
-        """Check that each update is a frame that was accepted and not merged before."""
+        """Check that each update is a message that was accepted and not merged before."""
         completed, waiting = self.twin.completed, list(self.taken)
         # a revived twin has lost the merges that its saved state did not contain
-        self.merged = {frame: at for frame, at in self.merged.items() if at < completed}
+        self.merged = {message: at for message, at in self.merged.items() if at < completed}
         settings, current = self.twin.settings, self.twin.current_round
         for update in updates:
             assert current is not None
@@ -78,10 +80,10 @@ class MergeLog:
                 raise InvariantViolation(
                     f"{self.twin.name} merges what {update.sender} has not sent, or only a part"
                 )
-            frame = identify_frame(waiting.pop(position))
-            if frame in self.merged:
-                raise InvariantViolation(f"{self.twin.name} merges frame {frame} twice")
-            self.merged[frame] = completed
+            message = identify_message(waiting.pop(position))
+            if message in self.merged:
+                raise InvariantViolation(f"{self.twin.name} merges message {message} twice")
+            self.merged[message] = completed
 
     def _is_same(self, update: WeightedUpdate, received: ReceivedUpdate) -> bool:
         """Return whether `update` holds the values of `received`, all of them.
@@ -105,14 +107,14 @@ class WatchedMailbox(Mailbox):
 
     log: MergeLog
 
-    def accept(self, *frame: Any, **options: Any) -> ReceivedUpdate:
-        update = super().accept(*frame, **options)
+    def accept(self, *message: Any, **options: Any) -> ReceivedUpdate:
+        update = super().accept(*message, **options)
         self.log.add_accepted(update)
         return update
 
     def store(self, update: ReceivedUpdate, *, keep_older: bool) -> None:
         super().store(update, keep_older=keep_older)
-        del self.log.unusable[identify_frame(update)]
+        del self.log.unusable[identify_message(update)]
 
     def take(self, wanted: Callable[[ReceivedUpdate], bool]) -> list[ReceivedUpdate]:
         self.log.taken = taken = super().take(wanted)
@@ -159,6 +161,6 @@ def check_mean(
         raise InvariantViolation(f"the merged model of {name} is not the mean of what it merged")
 
 
-def identify_frame(update: ReceivedUpdate) -> MessageId:
+def identify_message(update: ReceivedUpdate) -> MessageId:
     """Return the identifier of the message that an update came with."""
-    return update.header.sender, number_frame(update.header.incarnation, update.header.seq)
+    return update.header.sender, number_message(update.header.incarnation, update.header.seq)

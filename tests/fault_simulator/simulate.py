@@ -160,7 +160,7 @@ class Simulation:
         """Check that push-sum loses no mass."""
         if not self.scenario.conserves_mass:
             return
-        mass, weighted = sum_mass(self._logs, (one.message for one in self._swarm.transfers))
+        mass, weighted = sum_mass(self._logs, (one.envelope for one in self._swarm.transfers))
         twins = len(self._logs)
         if abs(mass - twins) > 1e-9 * twins:
             raise InvariantViolation(f"the push-sum mass of {twins} twins is {mass}")
@@ -217,6 +217,6 @@ def _describe_error(error: Exception) -> str:
     """Return the message of an error; if it is no violation, also where it was raised."""
     if isinstance(error, InvariantViolation):
         return str(error)
-    frame = traceback.extract_tb(error.__traceback__)[-1]
-    place = f"{Path(frame.filename).name}:{frame.lineno}"
-    return f"{type(error).__name__} at {place}: {error or frame.line}"
+    message = traceback.extract_tb(error.__traceback__)[-1]
+    place = f"{Path(message.filename).name}:{message.lineno}"
+    return f"{type(error).__name__} at {place}: {error or message.line}"

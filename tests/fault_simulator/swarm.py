@@ -12,7 +12,7 @@ import numpy as np
 
 from p2pftl.errors import CheckpointError
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Message, StepResult
+from p2pftl.protocol.event_queue import Envelope, StepResult
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.interfaces import (
     MessageDelivered,
@@ -74,15 +74,16 @@ class Process:
 class Transfer:
     """A message between two processes; `target` is None if the sender knows of none."""
 
-    message: Message
+    envelope: Envelope
     target: Process | None
 
 
 class SimulatedProcesses:
     """Runs participants as the Ray swarm does, in one thread and in a random order.
 
-    A process reports a step some time after it was done. Its frames may reach their receivers
-    before that. If it dies, its unreported steps are lost, although their frames may have arrived.
+    A process reports a step some time after it was done. Its messages may reach their receivers
+    before that. If it dies, its unreported steps are lost, although their messages may have
+    arrived.
 
     Args:
         generator: draws the order of everything and the deaths
@@ -194,15 +195,15 @@ class SimulatedProcesses:
     def _create_process(self, names: Sequence[str]) -> Process:
         build_participant, store = self._worker_arguments
         staged = StagedStore(store.folder, store.every, store=store)
-        short_fit_time = float(self.generator.choice([0.0, math.inf]))
-        return Process(Worker(build_participant, staged, short_fit_time), staged, tuple(names))
+        short_training_time = float(self.generator.choice([0.0, math.inf]))
+        return Process(Worker(build_participant, staged, short_training_time), staged, tuple(names))
 
     def _list_actions(self) -> list[Callable[[], None]]:
         actions: list[Callable[[], None]] = []
         for process in dict.fromkeys(self._homes.values()):
             if process.orders:
                 actions.append(lambda process=process: self._carry_out(process))  # type: ignore[misc]
-            elif process.worker.next_started_fit:
+            elif process.worker.next_started_training:
                 actions.append(lambda process=process: _fit_early(process))  # type: ignore[misc]
             if process.steps:
                 actions.append(lambda process=process: self._report(process))  # type: ignore[misc]
@@ -216,7 +217,9 @@ class SimulatedProcesses:
         if step.done:  # its model must not be older than the report
             process.store.write([name])
         self._reached[name] = max([self._reached.get(name, 0.0), *(one.t for one in step.events)])
-        sent = [Transfer(message, process.peers.get(message.receiver)) for message in step.messages]
+        sent = [
+            Transfer(envelope, process.peers.get(envelope.receiver)) for envelope in step.envelopes
+        ]
         process.steps.append((step, sent))
         self.transfers += sent
 
@@ -225,41 +228,41 @@ class SimulatedProcesses:
         steps, process.steps = process.steps, []
         process.store.write(process.names)
         for step, sent in steps:
-            bare = tuple(replace(message, head=b"", payload=None) for message in step.messages)
-            self._reports.append(ParticipantAdvanced(replace(step, messages=bare)))
+            bare = tuple(replace(envelope, head=b"", payload=None) for envelope in step.envelopes)
+            self._reports.append(ParticipantAdvanced(replace(step, envelopes=bare)))
             for transfer in sent:
-                message = transfer.message
-                if message.message_id in self._delivered_early:
-                    self._delivered_early.remove(message.message_id)
-                    self._report_delivery(message)
+                envelope = transfer.envelope
+                if envelope.envelope_id in self._delivered_early:
+                    self._delivered_early.remove(envelope.envelope_id)
+                    self._report_delivery(envelope)
                 elif self._is_lost(transfer):
-                    self._report_delivery(message, lost=True)
+                    self._report_delivery(envelope, lost=True)
                 else:
-                    self._undelivered[message.message_id] = transfer
+                    self._undelivered[envelope.envelope_id] = transfer
 
     def _is_lost(self, transfer: Transfer) -> bool:
-        home = self._homes.get(transfer.message.receiver)
+        home = self._homes.get(transfer.envelope.receiver)
         return home is None or home is not transfer.target
 
-    def _report_delivery(self, message: Message, *, lost: bool = False) -> None:
-        self._reports.append(MessageDelivered(message.receiver, message.message_id, lost))
+    def _report_delivery(self, envelope: Envelope, *, lost: bool = False) -> None:
+        self._reports.append(MessageDelivered(envelope.receiver, envelope.envelope_id, lost))
 
     def _deliver(self) -> None:
         transfer = self.transfers.pop(int(self.generator.integers(len(self.transfers))))
-        message = transfer.message
+        envelope = transfer.envelope
         if transfer.target is None or self._is_lost(transfer):
             return  # which is reported with the step or with the death
-        if message.arrival_times[0] < self._reached.get(message.receiver, 0.0):
+        if envelope.arrival_times[0] < self._reached.get(envelope.receiver, 0.0):
             raise InvariantViolation(
-                f"a frame of {message.sender} arrives at {message.receiver} at"
-                f" {message.arrival_times[0]:.6g} s, but it is at"
-                f" {self._reached[message.receiver]:.6g} s already"
+                f"a message of {envelope.sender} arrives at {envelope.receiver} at"
+                f" {envelope.arrival_times[0]:.6g} s, but it is at"
+                f" {self._reached[envelope.receiver]:.6g} s already"
             )
-        transfer.target.worker.post(message)
-        if self._undelivered.pop(message.message_id, None):
-            self._report_delivery(message)
+        transfer.target.worker.post(envelope)
+        if self._undelivered.pop(envelope.envelope_id, None):
+            self._report_delivery(envelope)
         else:
-            self._delivered_early.add(message.message_id)
+            self._delivered_early.add(envelope.envelope_id)
 
     # ------------------------------------------------------------------ deaths
 
@@ -279,13 +282,13 @@ class SimulatedProcesses:
         self._heirs |= dict.fromkeys(names, heir)
         self._homes = {name: home for name, home in self._homes.items() if home is not process}
         for transfer in list(self._undelivered.values()):
-            if transfer.target is process or transfer.message.sender in names:
-                del self._undelivered[transfer.message.message_id]
-                self._report_delivery(transfer.message, lost=True)
-        self.transfers = [one for one in self.transfers if one.message.sender not in names]
+            if transfer.target is process or transfer.envelope.sender in names:
+                del self._undelivered[transfer.envelope.envelope_id]
+                self._report_delivery(transfer.envelope, lost=True)
+        self.transfers = [one for one in self.transfers if one.envelope.sender not in names]
         self._delivered_early = {one for one in self._delivered_early if one[0] not in names}
 
 
 def _fit_early(process: Process) -> None:
     """Compute a fit that has begun while the process has nothing else to do."""
-    process.worker.fit(process.worker.next_started_fit)
+    process.worker.train_locally(process.worker.next_started_training)

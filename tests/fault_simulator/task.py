@@ -9,7 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.learning.interfaces import CurrentData, FitDiverged, FitResult, OptimizerState
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    TrainingDiverged,
+)
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
 from tests.toys import Pull
@@ -28,17 +33,19 @@ class GoalTask(Pull):
         generator = make_generator(self.seed, "goal", self.name)
         return generator.standard_normal(self.layout.size).astype(np.float32)
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         if self.rate == 0:
-            return FitResult(vector, 0.0, self.samples, 1, 1.0)
+            return LocalTrainingResult(vector, 0.0, self.samples, 1, 1.0)
         if make_generator(self.seed, "diverge", self.name, round).random() < 0.02:
-            raise FitDiverged("E700", "the loss is not finite")
+            raise TrainingDiverged("E700", "the loss is not finite")
         momentum = (optimizer_state or {}).get("momentum", np.zeros(self.layout.size, np.float32))
         momentum = (0.5 * momentum + self.rate * (self.goal - vector)).astype(np.float32)
         moved = vector + momentum
-        return FitResult(moved, self._loss(moved), self.samples, 1, 1.0, {"momentum": momentum})
+        return LocalTrainingResult(
+            moved, self._loss(moved), self.samples, 1, 1.0, {"momentum": momentum}
+        )
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         return {"loss": self._loss(vector), "accuracy": 1 / (1 + self._loss(vector))}

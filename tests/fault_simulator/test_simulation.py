@@ -14,7 +14,7 @@ import pytest
 
 from p2pftl.protocol.event_queue import EventQueue
 from p2pftl.protocol.interfaces import SharedModel
-from p2pftl.protocol.transport.mailbox import Mailbox, SeenFrames
+from p2pftl.protocol.transport.mailbox import Mailbox, SeenMessages
 from p2pftl.simulation.lookahead import SafeTimes
 from p2pftl.strategies.aggregators import PushSum, WeightedMean
 from p2pftl.world.world import World
@@ -24,13 +24,13 @@ from tests.fault_simulator.simulate import check_seed
 FOUND = {
     337: "a twin that died in its last round continued in the past of the others",
     487: "a crash that was scripted for the time when its twin was dead came late",
-    510: "a frame of a process that died before it reported it was heard too late",
+    510: "a message of a process that died before it reported it was heard too late",
     688: "what followed a scripted incident after the last round depended on the workers' order",
     1121: "a twin that died again at once continued before its last revival",
     1626: "the weights of a merge were above 1 if neighbours change between rounds",
     6035: "a twin that died after its last round was revived before an incident that was past",
     11382: "a run could not pause if it waited only for a scripted crash",
-    21996: "a twin that crashed in its last round, as scripted, sent frames into others' past",
+    21996: "a twin that crashed in its last round, as scripted, sent messages into others' past",
 }
 
 
@@ -80,13 +80,13 @@ BREAKAGES = {
         "not the mean",
     ),
     "duplicates are accepted": (
-        SeenFrames,
+        SeenMessages,
         "__contains__",
         lambda self, number: False,
         "heard once|twice|a second update",
     ),
     "a cut is ignored": (World, "_find_link_failure", lambda *arguments: "", "across a"),
-    "nobody waits for a frame": (
+    "nobody waits for a message": (
         SafeTimes,
         "safe_time",
         lambda *arguments: math.inf,
@@ -98,10 +98,10 @@ BREAKAGES = {
 
 @pytest.mark.parametrize("breakage", BREAKAGES)
 def test_a_broken_part_is_found(breakage: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    owner, name, broken, message = BREAKAGES[breakage]
+    owner, name, broken, envelope = BREAKAGES[breakage]
     monkeypatch.setattr(owner, name, broken)
     found = next(failure for seed in range(25, 225) if (failure := check_seed(seed)))
-    assert re.search(message, found.problem)
+    assert re.search(envelope, found.problem)
 
 
 def test_a_seed_alone_shows_its_scenario(

@@ -1,4 +1,4 @@
-"""Command of the fuzzer: `python -m tests.fuzzing`, 1,000,000 mutated and 100,000 lying frames."""
+"""Run the fuzzer: `python -m tests.fuzzing`, 1,000,000 mutated and 100,000 lying messages."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from collections import Counter
 from tests.fuzzing.fuzz import Mode, fuzz_seed
 
 
-def fuzz_frames(mode: Mode, frames: int, first: int = 0) -> tuple[Counter[str], int]:
-    """Run seeds until `frames` bad frames have arrived; return their fates and the failures."""
+def fuzz_messages(mode: Mode, messages: int, first: int = 0) -> tuple[Counter[str], int]:
+    """Run seeds until `messages` bad messages have arrived; return their fates and the failures."""
     outcomes: Counter[str] = Counter()
     seed, failed, started = first, 0, time.process_time()
-    while outcomes.total() < frames and failed < 10:
+    while outcomes.total() < messages and failed < 10:
         try:
             outcomes += fuzz_seed(seed, mode)
         except Exception as error:
@@ -23,14 +23,15 @@ def fuzz_frames(mode: Mode, frames: int, first: int = 0) -> tuple[Counter[str], 
         seed += 1
     seconds = time.process_time() - started
     print(
-        f"{mode}: {outcomes.total()} frames, {seed - first} runs, {failed} failed, {seconds:.0f} s"
+        f"{mode}: {outcomes.total()} messages, {seed - first} runs, {failed} failed, {seconds:.0f}"
+        " s"
     )
     print(" ", ", ".join(f"{code} {count}" for code, count in sorted(outcomes.items())), flush=True)
     return outcomes, failed
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Send bad frames to twins and clouds.")
+    parser = argparse.ArgumentParser(description="Send bad messages to twins and clouds.")
     parser.add_argument("--mutated", type=int, default=1_000_000, help="a quarter of them signed")
     parser.add_argument("--lying", type=int, default=100_000, help="well-formed and signed")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
@@ -40,7 +41,9 @@ def main() -> int:
         "mutated": options.mutated // 4,
         "damaged": options.mutated - options.mutated // 4,
     }
-    return min(1, sum(fuzz_frames(mode, count, options.first)[1] for mode, count in counts.items()))
+    return min(
+        1, sum(fuzz_messages(mode, count, options.first)[1] for mode, count in counts.items())
+    )
 
 
 if __name__ == "__main__":

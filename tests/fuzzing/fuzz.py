@@ -1,4 +1,4 @@
-"""Runs the random scenarios of the simulator with one participant that sends bad frames, too."""
+"""Runs the random scenarios of the simulator with one participant that sends bad messages, too."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ import numpy as np
 
 from p2pftl import events
 from p2pftl.params import ParameterLayout, Vector
-from p2pftl.protocol.event_queue import Message, Participant
+from p2pftl.protocol.event_queue import Envelope, Participant
 from p2pftl.protocol.security.encryption import Payload
 from p2pftl.protocol.transport.messages import (
     DISHONEST_CODES,
-    Frame,
-    FrameHeader,
-    pack_frame_header,
+    Message,
+    MessageHeader,
+    pack_message_header,
 )
 from p2pftl.protocol.transport.round_proofs import pack_proofs
 from p2pftl.rng import make_generator
@@ -35,13 +35,13 @@ from p2pftl.strategies.server.swarm_leader import SwarmLeader
 from tests.fault_simulator.scenario import draw_scenario
 from tests.fault_simulator.simulate import MemoryStore
 from tests.fault_simulator.task import GoalTask
-from tests.fuzzing.mutations import choose, damage_frame, draw_lie, mutate_bytes
+from tests.fuzzing.mutations import choose, damage_message, draw_lie, mutate_bytes
 from tests.toys import Toy, make_outcome
 
 Mode = Literal["damaged", "mutated", "lying"]
-"""damaged: bytes are changed on the link; mutated: before the liar signs; lying: well-formed."""
+"""damaged: bytes change on the link; mutated: before the attacker signs; lying: well-formed."""
 
-FRAMES_PER_SEND = {"damaged": 200, "mutated": 200, "lying": 8}
+MESSAGES_PER_SEND = {"damaged": 200, "mutated": 200, "lying": 8}
 NORM_LAYOUT = ParameterLayout(
     ("body.weight", "norm.running_var", "head.weight"),
     ((4, 3), (3,), (5,)),
@@ -63,21 +63,21 @@ class NormTask(GoalTask):
     def initial_parameters(self) -> Vector:
         return np.abs(super().initial_parameters())
 
-    def fit(self, *arguments: Any, **options: Any) -> Any:
-        result = super().fit(*arguments, **options)
+    def train_locally(self, *arguments: Any, **options: Any) -> Any:
+        result = super().train_locally(*arguments, **options)
         return replace(result, vector=np.abs(result.vector))
 
 
 @dataclass
 class FuzzedRun:
-    """Builds the participants of a run; before each frame of the liar go some bad ones.
+    """Builds the participants of a run; before each message of the attacker go some bad ones.
 
     Attributes:
-        outcomes: number of bad frames by the code of their refusal, "accepted" for none
+        outcomes: number of bad messages by the code of their refusal, "accepted" for none
     """
 
     toy: Toy
-    liar: str
+    attacker: str
     mode: Mode
     generator: np.random.Generator
     outcomes: Counter[str] = field(default_factory=Counter)
@@ -87,55 +87,60 @@ class FuzzedRun:
         participant: Any = self.toy(name)
         send, receive = participant.endpoint.send, participant.endpoint.receive
 
-        def send_more(header: FrameHeader, payload: Payload, *more: Any) -> Any:
-            event, message = send(header, payload, *more)
-            for _ in range(FRAMES_PER_SEND[self.mode] if message else 0):
-                participant._messages.append(self._spoil(participant, message, header, payload))
-            return event, message
+        def send_more(header: MessageHeader, payload: Payload, *more: Any) -> Any:
+            event, envelope = send(header, payload, *more)
+            for _ in range(MESSAGES_PER_SEND[self.mode] if envelope else 0):
+                participant._envelopes.append(self._spoil(participant, envelope, header, payload))
+            return event, envelope
 
-        def count(mailbox: Any, message: Message, *more: Any) -> Any:
-            event, update = receive(mailbox, message, *more)
-            if message.frame_number < 0:
+        def count(mailbox: Any, envelope: Envelope, *more: Any) -> Any:
+            event, update = receive(mailbox, envelope, *more)
+            if envelope.message_number < 0:
                 self.outcomes[getattr(event, "code", "accepted")] += 1
             return event, update
 
         participant.endpoint.receive = count
-        if name == self.liar:
+        if name == self.attacker:
             participant.endpoint.send = send_more
         built: Participant = participant
         return built
 
-    def _spoil(self, liar: Any, message: Message, header: FrameHeader, payload: Payload) -> Message:
+    def _spoil(
+        self, attacker: Any, envelope: Envelope, header: MessageHeader, payload: Payload
+    ) -> Envelope:
         self.sent += 1
         if self.mode == "damaged":
-            assert message.payload is not None
-            true = Frame(message.head, message.payload, message.signature)
-            frame = damage_frame(self.generator, true)
+            assert envelope.payload is not None
+            true = Message(envelope.head, envelope.payload, envelope.signature)
+            message = damage_message(self.generator, true)
         else:
-            frame = self._sign_bad_frame(liar, replace(header, seq=2**20 + self.sent), payload)
-            if self.toy.terms.seal:
-                frame = liar.endpoint.signer.sealer.seal(frame, message.receiver)
-        return Message(
-            message.sender, message.receiver, message.arrival_times[:1], -self.sent, frame.head,
-            frame.payload, signature=frame.signature,
+            message = self._sign_bad_message(
+                attacker, replace(header, seq=2**20 + self.sent), payload
+            )
+            if self.toy.terms.encrypt:
+                message = attacker.endpoint.signer.cipher.encrypt(message, envelope.receiver)
+        return Envelope(
+            envelope.sender, envelope.receiver, envelope.arrival_times[:1], -self.sent,
+            message.head,
+            message.payload, signature=message.signature,
         )  # fmt: skip
 
-    def _sign_bad_frame(self, liar: Any, header: FrameHeader, payload: Payload) -> Frame:
-        generator, signer = self.generator, liar.endpoint.signer
+    def _sign_bad_message(self, attacker: Any, header: MessageHeader, payload: Payload) -> Message:
+        generator, signer = self.generator, attacker.endpoint.signer
         if self.mode == "lying":
             header, payload = draw_lie(generator, header, payload, self.toy.terms, NORM_LAYOUT)
-        head = pack_frame_header(header, payload)
-        witnesses = pack_proofs(signer.proofs.find_witnesses(self.liar))
+        head = pack_message_header(header, payload)
+        witnesses = pack_proofs(signer.proofs.find_witnesses(self.attacker))
         if generator.random() < 0.1:
             witnesses = mutate_bytes(generator, witnesses)
         elif self.mode == "mutated":
             head = mutate_bytes(generator, head)
-        frame: Frame = signer.sign_head(head, payload, max(header.round, 0), witnesses)
-        return frame
+        message: Message = signer.sign_head(head, payload, max(header.round, 0), witnesses)
+        return message
 
 
 def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
-    """Run the scenario of `seed` with a liar; return what became of its bad frames.
+    """Run the scenario of `seed` with an attacker; return what became of its bad messages.
 
     Raises:
         AssertionError: it harmed an honest participant
@@ -151,7 +156,7 @@ def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
         conductor = Conductor(toy.world, swarm, first, incident_events(toy.world.timeline()))
         outcome = make_outcome(list(conductor), conductor)
     for name, member in swarm.worker.members.items():
-        if name != run.liar:
+        if name != run.attacker:
             pack_state(member.save_checkpoint())
     for event in outcome.events:
         events.pack_event(event)
@@ -166,7 +171,7 @@ def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
 
 def _vary_toy(toy: Toy, generator: np.random.Generator) -> Toy:
     """Return the toy with variances, and now and then with what the simulator does not draw."""
-    settings = replace(toy.terms, seal=generator.random() < 0.3)
+    settings = replace(toy.terms, encrypt=generator.random() < 0.3)
     if generator.random() < 0.2:
         settings = replace(settings, mixing=Similarity())
     if isinstance(settings.pace, Synchronous) and generator.random() < 0.3:
@@ -180,20 +185,20 @@ def _find_harm(told: list[events.Event], run: FuzzedRun) -> Iterator[str]:
     settings, reached = run.toy.terms, -1
     ends = {event.twin: event for event in told if isinstance(event, events.TwinDone)}
     for event in told:
-        if event.twin == run.liar:
+        if event.twin == run.attacker:
             continue
-        if isinstance(event, events.FrameRefused):
-            if event.sender != run.liar and event.code in DISHONEST_CODES:
-                yield f"{event.twin} calls {event.sender} a liar: {event.reason}"
+        if isinstance(event, events.MessageRefused):
+            if event.sender != run.attacker and event.code in DISHONEST_CODES:
+                yield f"{event.twin} calls {event.sender} an attacker: {event.reason}"
             if not event.reason.isprintable():
                 yield f"the text of a header is in an event: {event.reason!r}"
         if isinstance(event, events.Merged) and not all(map(math.isfinite, event.weights.values())):
             yield f"{event.twin} merges with weights {event.weights}"
-        if isinstance(event, events.FitStarted | events.RoundDone):
+        if isinstance(event, events.TrainingStarted | events.RoundDone):
             if event.round > reached + 1 and len(settings.everyone) > 2:
                 yield f"{event.twin} is in round {event.round}, no honest twin beyond {reached}"
             reached = max(reached, event.round)
-    for name in set(settings.everyone) - {run.liar}:
+    for name in set(settings.everyone) - {run.attacker}:
         end = ends.get(name)
         has_left = end and run.toy.world.next_up_time(name, end.t) == math.inf
         if end is None or (end.rounds < settings.rounds and not has_left):

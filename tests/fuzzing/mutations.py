@@ -1,4 +1,4 @@
-"""What a liar or a broken link can make of a frame."""
+"""What an attacker or a broken link can make of a message."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from p2pftl.protocol.interfaces import LIFECYCLES, DeviceStatus
 from p2pftl.protocol.security.encryption import Payload
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.messages import (
-    FRAME_KINDS,
     HEADER_INTEGER_RANGES,
     MAX_HEADER_NUMBER,
-    Frame,
-    FrameHeader,
+    MESSAGE_KINDS,
+    Message,
+    MessageHeader,
     hash_payload,
 )
 
@@ -53,24 +53,24 @@ def mutate_bytes(generator: np.random.Generator, content: bytes) -> bytes:
     return bytes(changed)
 
 
-def damage_frame(generator: np.random.Generator, frame: Frame) -> Frame:
-    """Return the frame with other bytes in its head, its payload or its signature."""
+def damage_message(generator: np.random.Generator, message: Message) -> Message:
+    """Return the message with other bytes in its head, its payload or its signature."""
     part = choose(
-        generator, ("head", "head", "payload", "signature" if frame.signature else "head")
+        generator, ("head", "head", "payload", "signature" if message.signature else "head")
     )
-    content = mutate_bytes(generator, bytes(getattr(frame, part)))
+    content = mutate_bytes(generator, bytes(getattr(message, part)))
     changed: Any = np.frombuffer(content, np.uint8) if part == "payload" else content
-    return replace(frame, **{part: changed})
+    return replace(message, **{part: changed})
 
 
 def draw_lie(
     generator: np.random.Generator,
-    header: FrameHeader,
+    header: MessageHeader,
     payload: Payload,
     settings: ProtocolSettings,
     layout: ParameterLayout,
-) -> tuple[FrameHeader, Payload]:
-    """Return a well-formed frame with one or two false fields, and often with other values."""
+) -> tuple[MessageHeader, Payload]:
+    """Return a well-formed message with one or two false fields, and often with other values."""
     if header.withheld or generator.random() < 0.5:
         ranges = header.ranges if generator.random() < 0.6 else _draw_ranges(generator, layout.size)
         payload = _draw_payload(generator, settings, header.kind, ranges)
@@ -82,7 +82,7 @@ def draw_lie(
 
 
 def _draw_field(
-    generator: np.random.Generator, name: str, header: FrameHeader, settings: ProtocolSettings
+    generator: np.random.Generator, name: str, header: MessageHeader, settings: ProtocolSettings
 ) -> Any:
     true = getattr(header, name)
     # Mostly values that the parser lets through: they get further.
@@ -102,7 +102,7 @@ def _draw_field(
         )
     if name == "sha256":
         return generator.bytes(32)
-    known = FRAME_KINDS if name == "kind" else sorted(settings.peers)
+    known = MESSAGE_KINDS if name == "kind" else sorted(settings.peers)
     return choose(generator, (*known, "", "\x1b[2J"))
 
 

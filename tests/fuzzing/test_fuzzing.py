@@ -1,4 +1,4 @@
-"""Bad frames at real twins and clouds: typed refusals only, and every honest twin goes on."""
+"""Bad messages at real twins and clouds: typed refusals only, and every honest twin goes on."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import pytest
 
 from p2pftl.protocol.security.keys import ParticipantKeys
 from p2pftl.protocol.transport.messages import HEADER_INTEGER_RANGES
-from tests.fuzzing.__main__ import fuzz_frames
+from tests.fuzzing.__main__ import fuzz_messages
 from tests.fuzzing.fuzz import Mode
 
 
 @pytest.mark.parametrize(
-    ("mode", "frames", "codes"),
+    ("mode", "messages", "codes"),
     [
         ("lying", 400, {"accepted", "E412", "E420", "E425"}),
         ("mutated", 1000, {"E401", "E412"}),
@@ -23,8 +23,8 @@ from tests.fuzzing.fuzz import Mode
         pytest.param("damaged", 750_000, {"E401", "E406"}, marks=pytest.mark.slow),
     ],
 )
-def test_bad_frames_harm_nobody(mode: Mode, frames: int, codes: set[str]) -> None:
-    outcomes, failed = fuzz_frames(mode, frames)
+def test_bad_messages_harm_nobody(mode: Mode, messages: int, codes: set[str]) -> None:
+    outcomes, failed = fuzz_messages(mode, messages)
     assert not failed
     assert codes <= outcomes.keys()
 
@@ -39,5 +39,5 @@ def test_the_fuzzer_finds_a_missing_defence(defence: str, monkeypatch: pytest.Mo
     else:
         monkeypatch.setitem(HEADER_INTEGER_RANGES, "incarnation", range(2**64))
         monkeypatch.setitem(HEADER_INTEGER_RANGES, "seq", range(2**64))
-    _, failed = fuzz_frames("damaged" if defence == "signatures" else "lying", 5000)
+    _, failed = fuzz_messages("damaged" if defence == "signatures" else "lying", 5000)
     assert failed

@@ -45,7 +45,7 @@ def train(out: Path, data: dict[str, Any], **settings: Any) -> p2pftl.Run:
         "rounds": 1,
         "topology": {"use": "line", "twins": 2},
         "data": data,
-        "fit": {"lr": 0.01, "batch": 4, "steps": 2},
+        "training": {"lr": 0.01, "batch": 4, "steps": 2},
     }
     return p2pftl.run(scenario, out=out, quiet=True, **settings)
 

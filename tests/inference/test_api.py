@@ -57,7 +57,7 @@ def test_a_run_from_python_is_that_of_the_command_and_its_curves_end_in_the_summ
         "model": "MyNet",
         "aggregator": "Mean",
         "rounds": 2,
-        "fit": {"lr": np.float64(1e-5)},
+        "training": {"lr": np.float64(1e-5)},
     }
     run = train(tmp_path / "a", describe_pictures(pictures), classes=classes, **settings)
     assert (torch.get_num_threads(), torch.get_deterministic_debug_mode()) == (2, 0)
@@ -133,11 +133,11 @@ def test_a_variant_wins_over_a_mapping_and_its_classes_and_a_setting_over_both(
         "topology": {"use": "line", "twins": 2},
         "data": describe_pictures(pictures),
         "model": "Net",
-        "variants": {"b": {"rounds": 7, "model": "compact", "fit": {"lr": 0.5}}},
+        "variants": {"b": {"rounds": 7, "model": "compact", "training": {"lr": 0.5}}},
     }
-    p2pftl.run(scenario, variant="b", classes={"Net": Net, "Mean": Mean}, fit={"lr": 1e-5})
+    p2pftl.run(scenario, variant="b", classes={"Net": Net, "Mean": Mean}, training={"lr": 1e-5})
     ((checked, _),) = started
-    assert (checked.rounds, checked.model.backbone, checked.fit.lr) == (7, "compact", 1e-5)
+    assert (checked.rounds, checked.model.backbone, checked.training.lr) == (7, "compact", 1e-5)
     assert capsys.readouterr().out.startswith("note Mean is not used")
 
 

@@ -130,7 +130,7 @@ def test_each_twin_of_an_encoder_takes_its_own_kind_of_files_and_names_its_own_c
     domains = {
         "ct-01": dicom | {"window": [0, 99]},
         "ct-02": describe_pictures(pictures, stretch=False),
-        "ct-03": {"use": "phantom", "patients": 8},
+        "ct-03": {"use": "synthetic_ct", "patients": 8},
     }
     data = {"use": "domains", "size": 24, "domains": domains, "left_out": "ct-03"}
     settings = {"task": "universal", "transfer": "fedper", "topology.twins": 3}

@@ -48,7 +48,7 @@ def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
     "settings",
     [
         {"data.stretch": False},
-        {"model": {"adapters": 4, "embedding": "all"}, "knowledge": "discriminant"},
+        {"model": {"adapters": 4, "embedding": "all"}, "knowledge": "lda"},
         {"model": "torchvision.models:squeezenet1_0"},
         {"data.permuted_labels": ["ct-01"]},
     ],
@@ -108,10 +108,13 @@ def test_masks_lie_on_the_voxels_of_their_volume_in_both_formats(tmp_path: Path)
         write_nifti(tmp_path / f"d/{seed}/ct.nii", hu)
         write_nifti(tmp_path / f"d/{seed}/liver.nii", np.minimum(mask, 1))
     data = {"use": "volumes", "path": tmp_path / "d", "structures": {"liver": "liver"}}
-    fit = {"optimizer": "adam", "steps": 25}
+    training = {"optimizer": "adam", "steps": 25}
     task = {"use": "segmentation", "patch": [16, 16]}
     run = train(
-        tmp_path / "run", data | {"spacing": [SLICE_MM, PIXEL_MM, PIXEL_MM]}, task=task, fit=fit
+        tmp_path / "run",
+        data | {"spacing": [SLICE_MM, PIXEL_MM, PIXEL_MM]},
+        task=task,
+        training=training,
     )
     write_nifti(tmp_path / "new.nii.gz", hu, "PIR")
     write_nifti(tmp_path / "truth.nii.gz", np.minimum(mask, 1), "PIR")
@@ -144,9 +147,9 @@ def test_masks_lie_on_the_voxels_of_their_volume_in_both_formats(tmp_path: Path)
 def test_a_network_of_torchvisions_name_answers_the_same_there(
     pictures: Path, tmp_path: Path, backbone: str
 ) -> None:
-    twin = train(tmp_path, describe_pictures(pictures), model=backbone, **{"fit.steps": 1}).twin(
-        "ct-01"
-    )
+    twin = train(
+        tmp_path, describe_pictures(pictures), model=backbone, **{"training.steps": 1}
+    ).twin("ct-01")
     theirs = torchvision.models.get_model(**twin.card["torchvision"]).eval()
     theirs.load_state_dict(load_file(tmp_path / "models/ct-01.safetensors"))
     mean, std = (torch.tensor(twin.card["input"][key]).view(3, 1, 1) for key in ("mean", "std"))

@@ -146,25 +146,25 @@ def test_the_padding_of_a_detector_with_few_boxes_hides_no_difference(count: int
 def describe_task(task: str, pictures: Path, folder: Path) -> dict[str, Any]:
     """Return the data and the other keys of a small run."""
     domains = {
-        "ct-01": {"use": "phantom", "patients": 12},
+        "ct-01": {"use": "synthetic_ct", "patients": 12},
         "ct-02": describe_pictures(pictures),
     }
     encoder = {"data": {"use": "domains", "size": 32, "domains": domains}, "task": task}
     if task == "detection":
-        fit = {"optimizer": "adam", "lr": 0.003, "batch": 2, "steps": 40}
+        training = {"optimizer": "adam", "lr": 0.003, "batch": 2, "steps": 40}
         return {
             "data": write_coco(folder),
             "task": SMALL_DETECTOR | {"stages": 3, "anchor": 4},
-            "fit": fit,
+            "training": training,
         }
     return {
         "classification": {"data": describe_pictures(pictures)},
         "regression": {"data": describe_pictures(pictures, targets=["mm"]), "task": task},
         "multilabel": {"data": describe_pictures(pictures, targets=["odd", "late"]), "task": task},
         "segmentation": {
-            "data": {"use": "phantom_volumes", "patients": 8, "size": 32, "slices": 16},
+            "data": {"use": "synthetic_volumes", "patients": 8, "size": 32, "slices": 16},
             "task": {"use": task, "patch": [32, 32]},
-            "fit": {"optimizer": "adam", "steps": 25},
+            "training": {"optimizer": "adam", "steps": 25},
         },
         "universal": encoder | {"transfer": "fedper"},
         "masked_images": encoder,
@@ -201,9 +201,11 @@ def score_export(task: str, run: p2pftl.Run, network: Callable[[Tensor], Any]) -
         truth = [get_ground_truth(test, row) for row in range(len(test))]
         return compute_detection_metrics(found, truth, len(card["classes"]))
     if task == "masked_images":
-        fit = scenario.data.source.read(shard.train)
-        known, new = (network(torch.from_numpy(c.images())).double().numpy() for c in (fit, test))
-        hits = ridge_scores(known, fit.labels, new, 2).argmax(1) == test.labels
+        training = scenario.data.source.read(shard.train)
+        known, new = (
+            network(torch.from_numpy(c.images())).double().numpy() for c in (training, test)
+        )
+        hits = ridge_scores(known, training.labels, new, 2).argmax(1) == test.labels
         return {"probe": np.mean([hits[test.labels == kind].mean() for kind in (0, 1)])}
     logits = network(images)[1] if task == "universal" else network(images)
     return {"loss": nn.functional.cross_entropy(logits, labels).item()}

@@ -8,7 +8,12 @@ import pytest
 from p2pftl.learning.batched_heads import MIN_BATCHED_TWINS, can_batch_heads
 from p2pftl.learning.config import Backbone, FeatureCache, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
-from p2pftl.learning.interfaces import CurrentData, FitDiverged, FitResult, PendingFit
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LocalTrainingResult,
+    PendingTraining,
+    TrainingDiverged,
+)
 from p2pftl.learning.networks.models import CPU_FP32, Model, ModelSpec, prepare_torch
 from p2pftl.learning.transfer import FedProx, Full, GradualUnfreezing, Head, Transfer
 from p2pftl.params import Vector
@@ -43,7 +48,7 @@ def crew(
 
 def coming(
     tasks: list[ClassificationTask], vectors: list[Vector], round: int = 0
-) -> list[PendingFit]:
+) -> list[PendingTraining]:
     """Every third twin has acquired other studies since."""
     scenes = [
         CurrentData(1, {"train": blobs(tasks[twin].samples, seed=99 + twin)})
@@ -52,13 +57,13 @@ def coming(
         for twin in range(len(tasks))
     ]
     return [
-        PendingFit(task, vector, round, scene)
+        PendingTraining(task, vector, round, scene)
         for task, vector, scene in zip(tasks, vectors, scenes, strict=True)
     ]
 
 
-def fit_batched(fits: list[PendingFit]) -> list[FitResult]:
-    return [one.task.fit(one.vector, one.round, one.data, None) for one in fits]
+def fit_batched(fits: list[PendingTraining]) -> list[LocalTrainingResult]:
+    return [one.task.train_locally(one.vector, one.round, one.data, None) for one in fits]
 
 
 @pytest.mark.parametrize(
@@ -123,7 +128,7 @@ def test_who_diverges_is_told_so_and_does_no_harm_to_the_others(model: Model) ->
     vectors[3][-1] = np.inf
     fits = coming(tasks, vectors)
     assert tasks[0].precompute_fits(fits) == {task.name for task in tasks} - {"ct-03"}
-    with pytest.raises(FitDiverged):
+    with pytest.raises(TrainingDiverged):
         fit_batched(fits[3:4])
     assert all(np.isfinite(one.vector).all() for one in fit_batched(fits[:3] + fits[4:]))
 

@@ -45,15 +45,17 @@ def build_regression(backbone: Backbone, settings: FeatureCache) -> NetworkLearn
 @pytest.mark.parametrize("backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
 def test_the_body_sees_each_image_once_and_no_bit_changes(backbone: Backbone) -> None:
     task = build_regression(backbone, FeatureCache())
-    vector = task.fit(task.start, 0, NOW, None).vector
+    vector = task.train_locally(task.start, 0, NOW, None).vector
     scores = task.score(vector, "train", NOW, 0)
     assert task.head_cache is not None
     assert (task.head_cache.store.stats.misses, task.head_cache.store.stats.hits) == (10, 20)
     uncached = build_regression(backbone, FeatureCache(cache=False))
-    assert uncached.fit(task.start, 0, NOW, None).vector.tobytes() == vector.tobytes()
+    assert uncached.train_locally(task.start, 0, NOW, None).vector.tobytes() == vector.tobytes()
     assert uncached.score(vector, "train", NOW, 0) == scores
     whole = replace(task, head_cache=None)
-    np.testing.assert_allclose(whole.fit(task.start, 0, NOW, None).vector, vector, atol=1e-6)
+    np.testing.assert_allclose(
+        whole.train_locally(task.start, 0, NOW, None).vector, vector, atol=1e-6
+    )
 
 
 def test_features_of_another_body_are_not_used() -> None:

@@ -10,7 +10,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.errors import DataError
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import FitDiverged
+from p2pftl.learning.interfaces import TrainingDiverged
 from p2pftl.learning.metrics import score_model
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
@@ -229,7 +229,8 @@ def test_a_lesson_without_phases_changes_nothing(model: Model, start: Vector) ->
 
 def test_a_fit_that_diverges_says_so(model: Model, start: Vector) -> None:
     with pytest.raises(
-        FitDiverged, match=r"E340 ct-01, round 3: .*learning rate 100; lower it, for example to 10"
+        TrainingDiverged,
+        match=r"E340 ct-01, round 3: .*learning rate 100; lower it, for example to 10",
     ) as caught:
         study(model, start * np.float32(1e30), recipe=replace(RECIPE, lr=100.0, epochs=3), round=3)
     assert caught.value.code == "E340"

@@ -240,7 +240,7 @@ def test_features_are_measured_both_ways_with_equal_models(backbone: str) -> Non
 
 def test_a_fit_to_volumes_is_measured_beside_a_plain_loop() -> None:
     rows = segmentation.measure(steps=1, rounds=1)
-    assert [row["fit"] for row in rows] == ["p2pftl", "loop", "p2pftl over loop"]
+    assert [row["training"] for row in rows] == ["p2pftl", "loop", "p2pftl over loop"]
     assert rows[2]["ratio"] == [rows[0]["fit_s"][0] / rows[1]["fit_s"][0]]
 
 

@@ -32,7 +32,7 @@ def test_its_features_are_those_of_embedding_all_less_their_public_mean(tmp_path
     runpy.run_path(str(SCRIPT))["main"](list(map(str, arguments)))
     (tmp_path / SCRIPT.name).write_text(SCRIPT.read_text())
     model = {"use": "centered_probe:CenteredProbe", "weights": out.name, "layers": ["body", "head"]}
-    file = write_scenario(tmp_path, model=model, data={"use": "phantom", "size": 128})
+    file = write_scenario(tmp_path, model=model, data={"use": "synthetic_ct", "size": 128})
     images = torch.from_numpy(pixels)[:, None] / 255
     built_in = build_model(ModelSpec("squeezenet1_1", str(pretrained), embedding="all"), 2, 0)
     probe = build_model(load_scenario(file).model, 2, 0)

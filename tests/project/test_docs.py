@@ -31,7 +31,7 @@ from p2pftl.cli.main import app
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.events import EVENT_TYPES, Event
 from p2pftl.learning.config import CustomModelSpec
-from p2pftl.protocol.secure_aggregation.pairwise import Masks
+from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
@@ -66,7 +66,7 @@ SCRIPTS = {"optuna_search"}  # no policies; tests/project/test_search.py runs it
 EXAMPLES = sorted({page.stem for page in (ROOT / "examples").glob("*.py")} - SCRIPTS)
 SMALL = (
     "--executor local --set rounds=2 --set data.split=iid --set data.slices=1 --set"
-    " data.patients=60 --set control=false"
+    " data.patients=60 --set local_baseline=false"
 )
 SKIPPED = {
     "make run": "installs, and takes a minute",
@@ -101,29 +101,32 @@ SHORTENED = {
     "p2pftl run scenarios/private.yaml --out runs/private": (
         "--executor local --set rounds=1 --set data.patients=16"
     ),
-    "p2pftl run night-shift.yaml --out runs/first": f"{SMALL} --set fit.steps=2",
+    "p2pftl run night-shift.yaml --out runs/first": f"{SMALL} --set training.steps=2",
     "p2pftl compare scenarios/quickstart.yaml --bounds --seeds 1 --out runs/gap": (
         f"{SMALL} --jobs 2"
     ),
-    "p2pftl sweep scenarios/quickstart.yaml --grid fit.lr=0.01,0.1 --seeds 1 --out runs/lr": (
+    "p2pftl sweep scenarios/quickstart.yaml --grid training.lr=0.01,0.1 --seeds 1 --out runs/lr": (
         f"{SMALL} --jobs 2"
     ),
-    "p2pftl run scenarios/masked.yaml": (
-        f"{SMALL} --set rounds=1 --set fit.steps=1 --set data.patients=24"
+    "p2pftl run scenarios/secure-aggregation.yaml": (
+        f"{SMALL} --set rounds=1 --set training.steps=1 --set data.patients=24"
     ),
     "p2pftl run scenarios/segmentation.yaml": (
-        "--executor local --set rounds=1 --set fit.steps=1 --set control=false --set data.slices=8"
+        "--executor local --set rounds=1 --set training.steps=1 --set local_baseline=false --set"
+        " data.slices=8"
         " --set data.size=32 --set data.patients=12"
     ),
     **{
         f"p2pftl run scenarios/{name}.yaml": (
-            "--executor local --set rounds=1 --set control=false --set data.slices=8"
+            "--executor local --set rounds=1 --set local_baseline=false --set data.slices=8"
             " --set data.size=32"
         )
         for name in ("multilabel", "regression")
     },
     **{
-        f"p2pftl run examples/{name}.yaml": "--executor local --set rounds=2 --set fit.epochs=1"
+        f"p2pftl run examples/{name}.yaml": (
+            "--executor local --set rounds=2 --set training.epochs=1"
+        )
         for name in EXAMPLES
     },
 }
@@ -136,7 +139,7 @@ SLOW_PAGES = (
     "docs/resuming.md",
 )
 LONG = "scenarios/seeds/"
-BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: phantom}\n"
+BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
 
 
 class Block(NamedTuple):
@@ -442,11 +445,11 @@ SECTIONS = {
     ),
     "source": (SourceTask, set()),
     "Keys of detection": (DetectorSpec, set()),
-    "fit": (Recipe, set()),
+    "training": (Recipe, set()),
     "compute": (Compute, set()),
     "feature_cache": (FeatureCache, set()),
     "cloud": (CloudSection, {"coordinator"}),
-    "masks": (Masks, set()),
+    "secure_aggregation": (SecureAggregation, set()),
     "links": (Link, set()),
     "security": (SecuritySection, set()),
     "twins": (Scanner, {"kernels"}),
@@ -580,7 +583,13 @@ def test_summary_page_lists_every_event_with_its_fields() -> None:
 
 
 def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: None) -> None:
-    settings = ["rounds=1", "control=true", "fit.epochs=1", "cloud={use: fedavg}", "gate=watch"]
+    settings = [
+        "rounds=1",
+        "local_baseline=true",
+        "training.epochs=1",
+        "cloud={use: fedavg}",
+        "gate=watch",
+    ]
     words = [
         "run",
         "examples/own_source.yaml",
@@ -594,16 +603,16 @@ def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: No
     assert CliRunner().invoke(app, words).exit_code == 0
     document = json.loads((desk / "run" / "summary.json").read_text())
     top = {row[0].strip("`") for row in rows(section("docs/summary.md", "summary.json"))}
-    flat = {key for key in document if key != "frames"} | {
-        f"frames.{key}" for key in document["frames"]
+    flat = {key for key in document if key != "messages"} | {
+        f"messages.{key}" for key in document["messages"]
     }
     # these only with their section of the scenario, where they are tested
-    assert top == flat | {"source", "liars", "privacy", "masks"}
+    assert top == flat | {"source", "attackers", "privacy", "secure_aggregation"}
     for title, part in (
         ("twins.NAME", document["twins"]["ct-01"]),
         ("cloud", document["cloud"]),
-        ("control", document["control"]),
-        ("ledger", document["ledger"]),
+        ("local_baseline", document["local_baseline"]),
+        ("exchange_gains", document["exchange_gains"]),
     ):
         assert {
             row[0].strip("`") for row in rows(section("docs/summary.md", title))

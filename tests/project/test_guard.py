@@ -19,7 +19,7 @@ def test_equal_runs_do_not_differ_and_another_learning_rate_does(tmp_path: Path)
 
     def run(name: str, rate: float) -> dict[str, dict[str, str]]:
         document = scenario(work, tmp_path / "noise.npz")
-        document["fit"] = {"steps": 1, "lr": rate}
+        document["training"] = {"steps": 1, "lr": rate}
         (tmp_path / "s.yaml").write_text(yaml.safe_dump(document))
         p2pftl.run(tmp_path / "s.yaml", out=tmp_path / name, executor="local")
         return {"s": read_run(tmp_path / name)}
@@ -39,7 +39,7 @@ def test_a_renamed_run_is_matched_by_its_models_and_a_missing_one_is_reported() 
 
 def test_a_small_scenario_spans_the_virtual_time_of_the_original() -> None:
     def duration(document: dict[str, Any]) -> float:
-        training = document["fit"]
+        training = document["training"]
         return float(document["rounds"] * training["steps"] * training["seconds_per_sample"])
 
     file = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"

@@ -19,7 +19,7 @@ SCENARIO = {
     "rounds": 2,
     "topology": {"use": "line", "twins": 2},
     "data": {"use": "own_source:Stripes", "images": 40},
-    "fit": {"steps": 2},
+    "training": {"steps": 2},
 }
 
 
@@ -57,8 +57,8 @@ def test_a_search_continues_and_chooses_by_validation_scores(
     assert started == [f"runs/search/{number}" for number in range(3)]
     for trial in (study.trials[0], study.trials[2]):
         folder = tmp_path / started[trial.number]
-        fit = yaml.safe_load((folder / "scenario.yaml").read_text())["fit"]
-        assert trial.params == {"lr": fit["lr"], "momentum": fit["momentum"]}
+        training = yaml.safe_load((folder / "scenario.yaml").read_text())["training"]
+        assert trial.params == {"lr": training["lr"], "momentum": training["momentum"]}
         validation = average_validation_scores(p2pftl.open(folder).summary, "balanced_accuracy")
         assert trial.value == pytest.approx(validation)
     assert f"best: {started[study.best_trial.number]} " in capsys.readouterr().out

@@ -82,13 +82,13 @@ def test_a_job_ends_with_the_code_of_the_run_and_is_requeued_only_at_the_time_li
         "ray": 'while [ "$1" != -- ]; do shift; done; shift; "$@"',
     }
     job = run_job(
-        tmp_path, "a b.yaml", "my run", "--set", "fit={lr: 1}", commands=commands,
+        tmp_path, "a b.yaml", "my run", "--set", "training={lr: 1}", commands=commands,
         SLURM_JOB_NUM_NODES=nodes, SLURM_RESTART_COUNT=restarts,
     )  # fmt: skip
     assert job.returncode == code
     assert (tmp_path / "requeued").exists() == requeued
     before, seconds, after = re.split(r"(\d+)s\|", job.stdout)
-    assert before == "run|a b.yaml|--out|my run|--resume|--set|fit={lr: 1}|--time-limit|"
+    assert before == "run|a b.yaml|--out|my run|--resume|--set|training={lr: 1}|--time-limit|"
     assert 3290 <= int(seconds) <= 3300
     assert after == ("--address|10.9.0.1:6379|" if nodes == 2 else "")
 

@@ -1,4 +1,4 @@
-"""A frame from ct-02 to ct-01 over the toy layout, and its receiver."""
+"""A message from ct-02 to ct-01 over the toy layout, and its receiver."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from p2pftl.params import Vector
 from p2pftl.protocol.interfaces import DeviceStatus
 from p2pftl.protocol.transport.mailbox import Mailbox
 from p2pftl.protocol.transport.messages import (
-    FRAME_KINDS,
-    FRAME_MAGIC,
-    FRAME_PREFIX,
-    FRAME_VERSION,
-    FrameExpectation,
-    FrameHeader,
+    MESSAGE_KINDS,
+    MESSAGE_MAGIC,
+    MESSAGE_PREFIX,
+    MESSAGE_VERSION,
+    MessageExpectation,
+    MessageHeader,
     hash_payload,
     header_to_dict,
-    pack_frame_header,
+    pack_message_header,
 )
 from p2pftl.strategies.codecs import Dense
 from tests.toys import LAYOUT
@@ -29,17 +29,17 @@ from tests.toys import LAYOUT
 WHOLE = ((0, LAYOUT.size),)
 PART = np.linspace(-1, 1, LAYOUT.size, dtype=np.float32)
 SIGNS = DeviceStatus((1.7, 0.35, 0.5, 0.4, 6.0, 0.2), 0.5, "warn", "standard")
-EXPECTED = FrameExpectation(
+EXPECTED = MessageExpectation(
     "run",
     "ct-01",
     frozenset({"ct-01", "ct-02", "ct-03"}),
-    dict.fromkeys(FRAME_KINDS, Dense()),
+    dict.fromkeys(MESSAGE_KINDS, Dense()),
     LAYOUT,
 )
 
 
-def header(part: Vector = PART, **changes: Any) -> FrameHeader:
-    made = FrameHeader(
+def header(part: Vector = PART, **changes: Any) -> MessageHeader:
+    made = MessageHeader(
         run="run",
         kind="update",
         sender="ct-02",
@@ -64,26 +64,26 @@ def header(part: Vector = PART, **changes: Any) -> FrameHeader:
     return replace(made, **changes)
 
 
-def frame(part: Vector = PART, **changes: Any) -> tuple[bytes, memoryview]:
+def message(part: Vector = PART, **changes: Any) -> tuple[bytes, memoryview]:
     """Head and payload, as they would arrive."""
     payload = Dense().encode(part)
-    return pack_frame_header(header(part, **changes), payload), payload.data
+    return pack_message_header(header(part, **changes), payload), payload.data
 
 
 def wrapped(
     body: bytes,
     size: int,
     *,
-    magic: bytes = FRAME_MAGIC,
-    version: int = FRAME_VERSION,
+    magic: bytes = MESSAGE_MAGIC,
+    version: int = MESSAGE_VERSION,
     said: int | None = None,
 ) -> bytes:
     """A head around any header bytes."""
-    return FRAME_PREFIX.pack(magic, version, len(body) if said is None else said, size) + body
+    return MESSAGE_PREFIX.pack(magic, version, len(body) if said is None else said, size) + body
 
 
 def altered(change: Callable[[dict[str, Any]], Mapping[Any, Any]]) -> tuple[bytes, memoryview]:
-    """The good frame with its header map changed, correctly packed."""
+    """The good message with its header map changed, correctly packed."""
     payload = Dense().encode(PART)
     return wrapped(msgpack.packb(change(header_to_dict(header()))), payload.nbytes), payload.data
 

@@ -1,4 +1,4 @@
-"""One participant lies in rightly signed frames."""
+"""One participant lies in rightly signed messages."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import numpy as np
 import pytest
 
 from p2pftl import events
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.learning.distillation.class_statistics import (
     fit_ridge_regression,
     set_head_from_statistics,
 )
-from p2pftl.learning.interfaces import FitDiverged
+from p2pftl.learning.interfaces import TrainingDiverged
 from p2pftl.params import ParameterLayout
 from p2pftl.protocol.endpoint import Endpoint
 from p2pftl.protocol.interfaces import DecodedPayload
 from p2pftl.protocol.settings import CloudSettings
-from p2pftl.protocol.transport.messages import DISHONEST_CODES, FrameHeader, hash_payload
+from p2pftl.protocol.transport.messages import DISHONEST_CODES, MessageHeader, hash_payload
 from p2pftl.protocol.transport.value_checks import check_variances, clip_variances
 from p2pftl.strategies.aggregators import AgeWeighted, PushSum
 from p2pftl.strategies.codecs import Dense
@@ -36,20 +36,20 @@ from p2pftl.world.topology import CLOUD
 from tests.fuzzing.fuzz import NORM_LAYOUT, NormTask
 from tests.toys import Outcome, Toy, play, storm, toy
 
-LIAR, HONEST = "ct-04", ("ct-01", "ct-02", "ct-03")
+ATTACKER, HONEST = "ct-04", ("ct-01", "ct-02", "ct-03")
 WITH_CLOUD = CloudSettings(1, 5.0, 2.0)
-Lie = Callable[[FrameHeader], dict[str, Any]]
-PlayWithLiar = Callable[..., Outcome]
+Lie = Callable[[MessageHeader], dict[str, Any]]
+PlayWithAttacker = Callable[..., Outcome]
 
 
 @pytest.fixture
-def play_with_liar(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PlayWithLiar:
+def play_with_attacker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PlayWithAttacker:
     """Plays a toy in which `lie` returns the false fields of each header, or "values"."""
     send = Endpoint.send
 
-    def act(run: Toy, lie: Lie, *liars: str) -> Outcome:
-        def send_lie(self: Endpoint, header: FrameHeader, payload: Any, *more: Any) -> Any:
-            changes = lie(header) if self.name in (liars or [LIAR]) else {}
+    def act(run: Toy, lie: Lie, *attackers: str) -> Outcome:
+        def send_lie(self: Endpoint, header: MessageHeader, payload: Any, *more: Any) -> Any:
+            changes = lie(header) if self.name in (attackers or [ATTACKER]) else {}
             if "values" in changes:
                 payload = Dense().encode(np.full(NORM_LAYOUT.size, changes.pop("values")))
                 header = replace(header, sha256=hash_payload(payload))
@@ -65,12 +65,14 @@ def four(**options: Any) -> Toy:
     return toy(Complete(twins=4).build(1), task=NormTask, **({"rounds": 3} | options))
 
 
-def list_fits(outcome: Outcome, name: str) -> list[int]:
-    return [fit.round for fit in outcome.of(events.Fitted) if fit.twin == name]
+def list_trainings(outcome: Outcome, name: str) -> list[int]:
+    return [
+        training.round for training in outcome.of(events.TrainingFinished) if training.twin == name
+    ]
 
 
 def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
-    refusals = outcome.of(events.FrameRefused)
+    refusals = outcome.of(events.MessageRefused)
     return {(one.sender, one.code) for one in refusals if one.code in DISHONEST_CODES}
 
 
@@ -96,25 +98,27 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
     ],
 )
 def test_a_lie_is_refused_and_its_real_sender_named(
-    play_with_liar: PlayWithLiar, kind: str, changes: dict[str, Any], code: str
+    play_with_attacker: PlayWithAttacker, kind: str, changes: dict[str, Any], code: str
 ) -> None:
-    liar = CLOUD if kind == "answer" else LIAR
-    outcome = play_with_liar(
-        four(cloud=WITH_CLOUD), lambda header: dict(changes) if header.kind == kind else {}, liar
+    attacker = CLOUD if kind == "answer" else ATTACKER
+    outcome = play_with_attacker(
+        four(cloud=WITH_CLOUD),
+        lambda header: dict(changes) if header.kind == kind else {},
+        attacker,
     )
-    refusals = [one for one in outcome.of(events.FrameRefused) if one.code != "E409"]
-    assert {(one.sender, one.code) for one in refusals} == {(liar, code)}
-    heard = {one.twin for one in outcome.of(events.FrameHeard) if one.sender == liar}
+    refusals = [one for one in outcome.of(events.MessageRefused) if one.code != "E409"]
+    assert {(one.sender, one.code) for one in refusals} == {(attacker, code)}
+    heard = {one.twin for one in outcome.of(events.MessageReceived) if one.sender == attacker}
     assert heard == {"update": {CLOUD}, "upload": set(HONEST), "answer": set()}[kind]
-    assert all(list_fits(outcome, name) == [0, 1, 2] for name in HONEST)
+    assert all(list_trainings(outcome, name) == [0, 1, 2] for name in HONEST)
 
 
 @pytest.mark.parametrize(("name", "shown"), [("ct-01", "ct-01"), ("\x1b[2J", "no participant")])
 def test_an_impostor_is_named_with_the_name_it_used(
-    play_with_liar: PlayWithLiar, name: str, shown: str
+    play_with_attacker: PlayWithAttacker, name: str, shown: str
 ) -> None:
-    outcome = play_with_liar(four(rounds=1), lambda header: {"sender": name})
-    reasons = {one.reason for one in outcome.of(events.FrameRefused)}
+    outcome = play_with_attacker(four(rounds=1), lambda header: {"sender": name})
+    reasons = {one.reason for one in outcome.of(events.MessageRefused)}
     assert reasons == {f"ct-04 signed it, but used the name of {shown}"}
 
 
@@ -124,59 +128,67 @@ def test_an_update_from_beyond_the_neighbours_is_refused() -> None:
     sender.begin(0.0)
     sender.advance(1e9)  # a fit has begun
     receiver = replace(everywhere, world=toy(Ring(twins=4).build(1)).world)("ct-01")
-    receiver.post(sender.advance(1e9).messages[0])
+    receiver.post(sender.advance(1e9).envelopes[0])
     assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E422"]
 
 
 @pytest.mark.parametrize("topology", [Complete(twins=4), Ring(twins=4)])
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
 @pytest.mark.parametrize("claim", [lambda r: 5, lambda r: 5 if r == 2 else r, lambda r: r + 2])
-def test_one_liar_makes_nobody_skip_a_round(
-    play_with_liar: PlayWithLiar, topology: Any, cloud: Any, claim: Callable[[int], int]
+def test_one_attacker_makes_nobody_skip_a_round(
+    play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, claim: Callable[[int], int]
 ) -> None:
-    run = toy(topology.build(1), rounds=6, cloud=cloud, speeds={LIAR: 8.0, "ct-01": 0.3})
-    outcome = play_with_liar(run, lambda header: {"round": claim(header.round), "last_merged": -1})
-    assert all(list_fits(outcome, name) == list(range(6)) for name in HONEST)
-    assert {sender for sender, _ in list_accusations(outcome)} <= {LIAR}
+    run = toy(topology.build(1), rounds=6, cloud=cloud, speeds={ATTACKER: 8.0, "ct-01": 0.3})
+    outcome = play_with_attacker(
+        run, lambda header: {"round": claim(header.round), "last_merged": -1}
+    )
+    assert all(list_trainings(outcome, name) == list(range(6)) for name in HONEST)
+    assert {sender for sender, _ in list_accusations(outcome)} <= {ATTACKER}
 
 
 @pytest.mark.parametrize("topology", [Complete(twins=6), Ring(twins=6)])
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
-@pytest.mark.parametrize("liars", [2, 3])
-def test_as_many_liars_as_witnesses_make_nobody_skip_a_round(
-    play_with_liar: PlayWithLiar, topology: Any, cloud: Any, liars: int
+@pytest.mark.parametrize("attackers", [2, 3])
+def test_as_many_attackers_as_witnesses_make_nobody_skip_a_round(
+    play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, attackers: int
 ) -> None:
     def list_honest_fits(witnesses: int, claim: int) -> list[list[int]]:
         run = toy(topology.build(1), rounds=6, cloud=cloud, pace=Synchronous(witnesses=witnesses))
-        outcome = play_with_liar(run, lambda _: {"round": claim}, *run.terms.everyone[-liars:])
-        return [list_fits(outcome, name) for name in HONEST]
+        outcome = play_with_attacker(
+            run, lambda _: {"round": claim}, *run.terms.everyone[-attackers:]
+        )
+        return [list_trainings(outcome, name) for name in HONEST]
 
     all_rounds = 3 * [list(range(6))]
-    assert list_honest_fits(liars, claim=5) == all_rounds
-    assert list_honest_fits(liars - 1, claim=5) != all_rounds
-    assert list_honest_fits(liars - 1, claim=6) == all_rounds  # after the last round
+    assert list_honest_fits(attackers, claim=5) == all_rounds
+    assert list_honest_fits(attackers - 1, claim=5) != all_rounds
+    assert list_honest_fits(attackers - 1, claim=6) == all_rounds  # after the last round
 
 
-def test_of_two_updates_for_one_round_neither_is_merged(play_with_liar: PlayWithLiar) -> None:
-    outcome = play_with_liar(four(), lambda header: {"round": 2})
-    assert list_accusations(outcome) == {(LIAR, "E418")}
-    assert not any(LIAR in merged.weights for merged in outcome.of(events.Merged))
+def test_of_two_updates_for_one_round_neither_is_merged(
+    play_with_attacker: PlayWithAttacker,
+) -> None:
+    outcome = play_with_attacker(four(), lambda header: {"round": 2})
+    assert list_accusations(outcome) == {(ATTACKER, "E418")}
+    assert not any(ATTACKER in merged.weights for merged in outcome.of(events.Merged))
 
 
 def test_an_upload_for_the_last_round_does_not_make_the_others_late(
-    play_with_liar: PlayWithLiar,
+    play_with_attacker: PlayWithAttacker,
 ) -> None:
-    run = four(rounds=6, cloud=CloudSettings(1, 5.0, 0.1), speeds={LIAR: 8.0})
-    outcome = play_with_liar(run, lambda header: {"round": 5} if header.kind == "upload" else {})
+    run = four(rounds=6, cloud=CloudSettings(1, 5.0, 0.1), speeds={ATTACKER: 8.0})
+    outcome = play_with_attacker(
+        run, lambda header: {"round": 5} if header.kind == "upload" else {}
+    )
     assert sum("ct-01" in merged.twins for merged in outcome.of(events.CloudMerged)) >= 4
 
 
 @pytest.mark.parametrize("aggregator", [AgeWeighted(), PushSum()])
-def test_the_largest_age_and_mass_do_not_make_liars_of_those_who_merge_them(
-    play_with_liar: PlayWithLiar, aggregator: Any
+def test_the_largest_age_and_mass_do_not_make_attackers_of_those_who_merge_them(
+    play_with_attacker: PlayWithAttacker, aggregator: Any
 ) -> None:
     run = toy(Ring(twins=4).build(1), rounds=12, aggregator=aggregator)
-    assert not list_accusations(play_with_liar(run, lambda header: {"age": 1e12, "mass": 1e12}))
+    assert not list_accusations(play_with_attacker(run, lambda header: {"age": 1e12, "mass": 1e12}))
 
 
 @pytest.mark.parametrize(
@@ -197,27 +209,27 @@ def test_honest_twins_that_fell_behind_still_catch_up(
     options: dict[str, Any] = {"incidents": [incident], "speeds": speeds, "link": Link(timeout=0)}
     run = toy(Ring(twins=6).build(1), rounds=16, pace=Synchronous(witnesses=witnesses), **options)
     outcome = play(run, tmp_path)
-    assert {name for name in run.names if len(list_fits(outcome, name)) < 16} == behind
+    assert {name for name in run.names if len(list_trainings(outcome, name)) < 16} == behind
     assert all(len(one.weights) == 2 for one in outcome.of(events.Merged) if one.round == 15)
 
 
 def test_keys_and_seals_change_no_result(tmp_path: Path) -> None:
-    assert play(storm(seal=True), tmp_path / "a").digest == play(storm(), tmp_path / "b").digest
+    assert play(storm(encrypt=True), tmp_path / "a").digest == play(storm(), tmp_path / "b").digest
 
 
-def test_variances_are_found_in_partial_frames_and_clipped_after_a_merge() -> None:
+def test_variances_are_found_in_partial_messages_and_clipped_after_a_merge() -> None:
     ranges, values = ((10, 20),), np.array([-1, 1], np.float32)  # variances: 2, 3 and 4 of these
     check_variances(DecodedPayload(values, np.array([1, 2])), NORM_LAYOUT, ranges)
-    with pytest.raises(FrameError, match="E424"):
+    with pytest.raises(MessageError, match="E424"):
         check_variances(DecodedPayload(values, np.array([4, 5])), NORM_LAYOUT, ranges)
     clipped = clip_variances(np.full(10, -1, np.float32), NORM_LAYOUT, ranges)
     assert clipped.tolist() == [-1, -1, 0, 0, 0, -1, -1, -1, -1, -1]
 
 
-def test_a_negative_variance_of_the_cloud_makes_no_liar_of_a_twin(
-    play_with_liar: PlayWithLiar,
+def test_a_negative_variance_of_the_cloud_makes_no_attacker_of_a_twin(
+    play_with_attacker: PlayWithAttacker,
 ) -> None:
-    outcome = play_with_liar(four(cloud=WITH_CLOUD), lambda header: {"values": -1.0}, CLOUD)
+    outcome = play_with_attacker(four(cloud=WITH_CLOUD), lambda header: {"values": -1.0}, CLOUD)
     assert outcome.vectors["ct-01"][11:16].tolist() == [-1, 0, 0, 0, -1]
 
 
@@ -234,23 +246,23 @@ def test_scores_that_overflow_are_unknown_and_end_no_run(loss: Any, tmp_path: Pa
 
     run = replace(four(cloud=WITH_CLOUD), coordinator=IFCA(2), task=Overflows)
     outcome = play(run, tmp_path)
-    assert list_fits(outcome, "ct-01") == [0, 1, 2]
+    assert list_trainings(outcome, "ct-01") == [0, 1, 2]
     assert {value for one in outcome.of(events.Scored) for value in one.metrics.values()} == {None}
 
 
 def test_a_fit_of_the_cloud_that_diverges_does_not_end_the_run(tmp_path: Path) -> None:
     class Diverges(FedAvg):
         def aggregate(self, *arguments: Any, **options: Any) -> Any:
-            raise FitDiverged("E340", "the fusion of encoders diverged")
+            raise TrainingDiverged("E340", "the fusion of encoders diverged")
 
     outcome = play(replace(four(cloud=WITH_CLOUD), coordinator=Diverges()), tmp_path)
-    assert [one.twin for one in outcome.of(events.FitRejected)] == [CLOUD] * 3
-    assert list_fits(outcome, "ct-01") == [0, 1, 2]
+    assert [one.twin for one in outcome.of(events.TrainingRejected)] == [CLOUD] * 3
+    assert list_trainings(outcome, "ct-01") == [0, 1, 2]
 
 
 @pytest.mark.parametrize("counts", [(0, 1), (1, -1)])
 def test_class_statistics_of_no_real_images_leave_the_head_as_it_is(counts: Any) -> None:
     layout = ParameterLayout(("w", "b"), ((2, 2), (2,)), ("weight", "weight"), (0, 0))
     model, statistics = np.ones(6, np.float32), np.array([0] * 7 + [*counts], np.float32)
-    head = set_head_from_statistics(model, statistics, layout, 0.1, fit=fit_ridge_regression)
+    head = set_head_from_statistics(model, statistics, layout, 0.1, training=fit_ridge_regression)
     assert head is model

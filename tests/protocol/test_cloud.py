@@ -20,7 +20,7 @@ from p2pftl.params import ParameterLayout
 from p2pftl.protocol.cloud import Cloud
 from p2pftl.protocol.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
 from p2pftl.protocol.cloud_state import CloudState
-from p2pftl.protocol.event_queue import Message
+from p2pftl.protocol.event_queue import Envelope
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.registry import find_policy, list_policies
 from p2pftl.simulation.local import LocalSwarm
@@ -203,7 +203,10 @@ def test_a_round_of_fedavg_is_the_weighted_mean_of_the_local_fits(tmp_path: Path
     models = {name: task.initial_parameters() for name, task in tasks.items()}
     for round in range(3):
         fits = np.stack(
-            [task.fit(models[name], round, None, None).vector for name, task in tasks.items()]
+            [
+                task.train_locally(models[name], round, None, None).vector
+                for name, task in tasks.items()
+            ]
         )  # type: ignore[arg-type]
         models = dict.fromkeys(
             tasks, (samples @ fits.astype(np.float64) / samples.sum()).astype(np.float32)
@@ -239,7 +242,11 @@ def test_one_twin_with_a_cloud_learns_what_it_learns_alone(tmp_path: Path) -> No
 
 def test_the_cloud_is_asked_every_so_many_rounds(tmp_path: Path) -> None:
     outcome = play(cloudy(every=3, rounds=10), tmp_path)
-    assert {event.round for event in outcome.of(events.FrameSent) if event.to == CLOUD} == {2, 5, 8}
+    assert {event.round for event in outcome.of(events.MessageSent) if event.to == CLOUD} == {
+        2,
+        5,
+        8,
+    }
     assert len(outcome.of(events.CloudMerged)) == 3
 
 
@@ -273,7 +280,7 @@ def test_a_twin_that_comes_back_after_the_last_merge_gets_its_model(tmp_path: Pa
 def test_a_twin_waits_no_longer_than_agreed_and_refuses_the_late_answer(tmp_path: Path) -> None:
     run = cloudy(rounds=2, wait=1.0, deadline=50.0, speeds={"ct-04": 0.1})
     outcome = play(run, tmp_path)
-    late = [event for event in outcome.of(events.FrameRefused) if event.sender == CLOUD]
+    late = [event for event in outcome.of(events.MessageRefused) if event.sender == CLOUD]
     assert {event.code for event in late} == {"E409"}
     missed = [
         (event.twin, event.round, round(event.t, 6))
@@ -283,8 +290,10 @@ def test_a_twin_waits_no_longer_than_agreed_and_refuses_the_late_answer(tmp_path
     assert missed == [("ct-01", 0, 1.5), ("ct-01", 1, 3.0)]
 
 
-def test_an_answer_and_a_frame_exactly_when_the_wait_ends_are_both_in_time(tmp_path: Path) -> None:
-    """At 1.5 s b hears c and then the cloud, and both its waits end: c's frame must not end them
+def test_an_answer_and_a_message_exactly_when_the_wait_ends_are_both_in_time(
+    tmp_path: Path,
+) -> None:
+    """At 1.5 s b hears c and then the cloud, and both its waits end: c's message must not end them
     before the answer is heard.
     """
     link, speeds = Link(latency=0.5, bandwidth=1e300), {"a": 2.0, "c": 0.5}
@@ -299,7 +308,7 @@ def test_an_answer_and_a_frame_exactly_when_the_wait_ends_are_both_in_time(tmp_p
     )
     outcome = play(run, tmp_path)
     heard = [
-        (event.sender, event.t) for event in outcome.of(events.FrameHeard) if event.twin == "b"
+        (event.sender, event.t) for event in outcome.of(events.MessageReceived) if event.twin == "b"
     ]
     assert heard == [("a", 0.75), ("c", 1.5), (CLOUD, 1.5)]
     (merged,) = [event for event in outcome.of(events.Merged) if event.twin == "b"]
@@ -449,11 +458,11 @@ def test_the_cloud_does_not_crash_when_all_is_over(tmp_path: Path) -> None:
 # ---------------------------------------------------------------------- the participant alone
 
 
-def upload(run: Toy, name: str = "ct-01") -> Message:
+def upload(run: Toy, name: str = "ct-01") -> Envelope:
     """The first upload of a twin."""
     twin = run(name)
     twin.begin(0.0)
-    found = [parcel for _ in range(3) for parcel in twin.advance(1e9).messages]
+    found = [parcel for _ in range(3) for parcel in twin.advance(1e9).envelopes]
     return next(parcel for parcel in found if parcel.receiver == CLOUD)
 
 
@@ -466,13 +475,15 @@ def cloud_of(run: Toy) -> Cloud:
 def test_an_upload_is_counted_once_and_garbage_not_at_all() -> None:
     run = cloudy()
     cloud, parcel = cloud_of(run), upload(run)
-    broken = Message(
+    broken = Envelope(
         parcel.sender, CLOUD, parcel.arrival_times, 99, parcel.head[:-1], parcel.payload
     )
     for sent in (parcel, parcel, broken):
         cloud.post(sent)
     codes = [
-        event.code for event in cloud.advance(1.0).events if isinstance(event, events.FrameRefused)
+        event.code
+        for event in cloud.advance(1.0).events
+        if isinstance(event, events.MessageRefused)
     ]
     assert sorted(codes) == ["E407", "E419"]
     assert list(cloud.uploads) == ["ct-01"]
@@ -483,11 +494,11 @@ def test_the_cloud_refuses_what_is_no_upload() -> None:
     twin = run("a")
     twin.begin(0.0)
     twin.advance(1e9)  # a fit has begun
-    (parcel,) = twin.advance(1e9).messages
+    (parcel,) = twin.advance(1e9).envelopes
     cloud = cloud_of(replace(run, terms=replace(run.terms, cloud=CloudSettings(1, 1.0, 1.0))))
     cloud.post(replace(parcel, receiver=CLOUD, arrival_times=(0.5,)))
     (refusal,) = cloud.advance(1.0).events
-    assert isinstance(refusal, events.FrameRefused)
+    assert isinstance(refusal, events.MessageRefused)
     assert refusal.code == "E410"
 
 

@@ -25,7 +25,7 @@ from p2pftl.learning.interfaces import CurrentData, RoundWorkload
 from p2pftl.protocol.device_link import MIN_BASELINE_PHANTOMS, DeviceLink, ProtocolChangeDetector
 from p2pftl.protocol.interfaces import DeviceStatus, EdgeEnd
 from p2pftl.protocol.settings import CloudSettings
-from p2pftl.protocol.transport.messages import FRAME_PREFIX, FrameHeader
+from p2pftl.protocol.transport.messages import MESSAGE_PREFIX, MessageHeader
 from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
 from p2pftl.simulation.checkpoint_store import CheckpointStore
@@ -183,7 +183,7 @@ def test_a_withheld_update_is_neither_merged_nor_waited_for(
         elif event.round in withheld:
             assert "ct-02" not in event.weights
         assert event.missing == ()
-    sent = {event.round: event.bytes for event in select_events(outcome, facts.FrameSent)}
+    sent = {event.round: event.bytes for event in select_events(outcome, facts.MessageSent)}
     assert all((sent[round] < min(sent[0], sent[1])) == (round in withheld) for round in sent)
     healthy = play(felt(mirror=ward(arrivals=None)), tmp_path)
     same_work = play(felt(mirror=ward(arrivals=None, troubles=BROKEN)), tmp_path)
@@ -197,7 +197,7 @@ def test_a_withheld_update_is_neither_merged_nor_waited_for(
 
 def test_who_withholds_keeps_its_own_fit(tmp_path: Path) -> None:
     outcome = play(felt(14, mirror=ward(arrivals=None, troubles=BROKEN)), tmp_path)
-    fitted = {event.round: event.loss for event in select_events(outcome, facts.Fitted)}
+    fitted = {event.round: event.loss for event in select_events(outcome, facts.TrainingFinished)}
     rest = sorted(rounds_of(select_events(outcome, facts.UpdateWithheld)))
     assert all(fitted[late] < fitted[early] for early, late in pairwise(rest)), (
         "nearer to its own goal every round"
@@ -211,7 +211,7 @@ def test_nothing_of_a_withheld_round_reaches_the_cloud(pace: Any, tmp_path: Path
     check_history(outcome, run)
     withheld = rounds_of(select_events(outcome, facts.UpdateWithheld))
     uploads = rounds_of(
-        event for event in select_events(outcome, facts.FrameSent) if event.to == "cloud"
+        event for event in select_events(outcome, facts.MessageSent) if event.to == "cloud"
     )
     assert withheld
     assert uploads == set(range(20)) - withheld
@@ -388,7 +388,7 @@ def watered(made: Ward) -> DeviceLink:
 def test_images_change_with_their_scanner_even_if_its_phantoms_lie() -> None:
     lying = {
         "ct-02": (
-            ScheduledFault("lying_qa", 20),
+            ScheduledFault("falsified_qa", 20),
             ScheduledFault("hu_drift", 27, params={"rate": 4.0}),
         )
     }
@@ -643,9 +643,9 @@ def test_a_fit_that_is_computed_early_learns_from_the_same_studies() -> None:
         found = list(twin.begin(0.0).events)
         while not twin.retired:
             found += twin.advance(math.inf).events
-            if early and twin.pending_fit:
-                assert twin.pending_fit.data == twin._current_data()
-                twin.fit()
+            if early and twin.pending_training:
+                assert twin.pending_training.data == twin._current_data()
+                twin.train_locally()
         steps.append(plain(found))
     assert steps[0] == steps[1]
 
@@ -663,8 +663,8 @@ class Idle(Pull):
 def test_a_round_without_any_training_sample_does_not_fit_and_still_gossips(tmp_path: Path) -> None:
     run = toy(FOUR, rounds=4, task=Idle)
     outcome = play(run, tmp_path)
-    assert not outcome.of(facts.FitStarted)
-    assert not outcome.of(facts.Fitted)
+    assert not outcome.of(facts.TrainingStarted)
+    assert not outcome.of(facts.TrainingFinished)
     assert len(outcome.of(facts.TwinDone)) == 4
     assert all(len(event.weights) == 2 for event in outcome.of(facts.Merged))
 
@@ -698,7 +698,7 @@ def test_a_device_that_was_just_installed_is_not_heard_before_its_first_days() -
 
 
 class Wiretap(LocalSwarm):
-    """Keeps every frame."""
+    """Keeps every message."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -730,8 +730,8 @@ def test_peers_get_four_signs_of_a_device_and_nothing_else_of_it(tmp_path: Path)
     texts -= {"standard", "active", "quarantined", "maintenance", "verifying", *FOUR.names}
     seen = set()
     for _, head, payload in swarm.heads:
-        body = msgpack.unpackb(head[FRAME_PREFIX.size :])
-        assert set(body) == set(FrameHeader.__dataclass_fields__)
+        body = msgpack.unpackb(head[MESSAGE_PREFIX.size :])
+        assert set(body) == set(MessageHeader.__dataclass_fields__)
         marks, quality, lifecycle, kernel = body["device_status"]
         assert len(marks) == 6
         seen.add((quality, lifecycle, kernel))

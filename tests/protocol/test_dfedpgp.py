@@ -14,9 +14,15 @@ from torch import Tensor, nn
 from p2pftl.compare.bounds import make_local_bound, make_pooled_bound
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import Batch, CurrentData, FitResult, OptimizerState, RoundWorkload
+from p2pftl.learning.interfaces import (
+    Batch,
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    RoundWorkload,
+)
 from p2pftl.learning.networks.flat_module import FlatModule
-from p2pftl.learning.training_loop import Objective, RowIndices, fit_network
+from p2pftl.learning.training_loop import Objective, RowIndices, train_network
 from p2pftl.learning.transfer import DFedPGP
 from p2pftl.params import ParameterLayout, Vector
 from p2pftl.scenario.checks.consistency import find_contradictions
@@ -65,13 +71,15 @@ class TwoNumbers(Pull):
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         return RoundWorkload(DFedPGP().plan(round, self.layout).shared, 1, 1)
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         objective, recipe = SquaredError(TARGETS[self.name]), Recipe(lr=0.1, momentum=0)
         plan, key = DFedPGP().plan(round, self.layout), (self.seed, self.name, round)
-        fit = fit_network(NETWORK, vector, objective, recipe, plan, DFedPGP(), key)
-        return FitResult(fit.vector, fit.loss, fit.samples, fit.steps, 1.0)
+        training = train_network(NETWORK, vector, objective, recipe, plan, DFedPGP(), key)
+        return LocalTrainingResult(
+            training.vector, training.loss, training.samples, training.steps, 1.0
+        )
 
 
 @dataclass(frozen=True)

@@ -23,13 +23,13 @@ def test_the_last_merged_model_is_trained_without_exchange(
 ) -> None:
     merged = play(toy(rounds=3, rate=0.3, **way), tmp_path / "merged")
     tuned = play(toy(rounds=5, rate=0.3, fine_tune=2, **way), tmp_path / "tuned")
-    assert len(tuned.of(events.FrameSent)) == len(merged.of(events.FrameSent))
-    assert {event.round for event in tuned.of(events.FrameSent)} == {0, 1, 2}
+    assert len(tuned.of(events.MessageSent)) == len(merged.of(events.MessageSent))
+    assert {event.round for event in tuned.of(events.MessageSent)} == {0, 1, 2}
     assert max(event.round for event in tuned.of(events.Scored)) == 4
     if way.get("pace"):
         return  # what is merged in the third round depends on who is ahead
     for name, vector in merged.vectors.items():
         task = Pull(name, 1, 0.3)
         for round in (3, 4):
-            vector = task.fit(vector, round, None, None).vector  # type: ignore[arg-type]
+            vector = task.train_locally(vector, round, None, None).vector  # type: ignore[arg-type]
         np.testing.assert_array_equal(tuned.vectors[name], vector)

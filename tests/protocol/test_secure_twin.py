@@ -12,16 +12,16 @@ import numpy as np
 import pytest
 
 from p2pftl import events
-from p2pftl.protocol.event_queue import Message, QueueEventKind
+from p2pftl.protocol.event_queue import Envelope, QueueEventKind
 from p2pftl.protocol.secure_aggregation.pairwise import (
-    Masks,
+    SecureAggregation,
     ViewMember,
     Words,
     decode_sum,
     pack_members,
 )
-from p2pftl.protocol.secure_twin import MaskedTwin
-from p2pftl.protocol.transport.messages import FrameHeader, hash_payload, read_frame_header
+from p2pftl.protocol.secure_twin import SecureTwin
+from p2pftl.protocol.transport.messages import MessageHeader, hash_payload, read_message_header
 from p2pftl.simulation.local import LocalSwarm
 from p2pftl.strategies.aggregators import AgeWeighted, NeighbourhoodFedAvg, WeightedMean
 from p2pftl.strategies.keep import ReplaceOwn
@@ -39,7 +39,9 @@ RECEIVER, *SENDERS = FIVE.names
 
 
 def masked(topology: Any = FIVE, **options: Any) -> Toy:
-    return toy(topology, **{"rounds": 2, "rate": 0.2, "masks": Masks(), **options})
+    return toy(
+        topology, **{"rounds": 2, "rate": 0.2, "secure_aggregation": SecureAggregation(), **options}
+    )
 
 
 def masked_storm(seed: int, rounds: int = 6) -> Toy:
@@ -58,46 +60,52 @@ def masked_storm(seed: int, rounds: int = 6) -> Toy:
     )  # fmt: skip
 
 
-def read_header(run: Toy, frame: Message) -> FrameHeader:
-    assert frame.payload is not None
-    expectation = run.terms.frame_expectation(frame.receiver, LAYOUT)
-    return read_frame_header(frame.head, frame.payload.data, expectation)
+def read_header(run: Toy, message: Envelope) -> MessageHeader:
+    assert message.payload is not None
+    expectation = run.terms.message_expectation(message.receiver, LAYOUT)
+    return read_message_header(message.head, message.payload.data, expectation)
 
 
-def list_openings(frames: list[Words]) -> list[tuple[int, ...]]:
-    """Attack: try every sum and difference of masked frames; return those without masks."""
-    signs = np.array(list(product((0, 1, -1), repeat=len(frames)))[1:])
-    totals = signs.astype(np.uint64) @ np.array(frames)
+def list_openings(messages: list[Words]) -> list[tuple[int, ...]]:
+    """Attack: try every sum and difference of masked messages; return those without masks."""
+    signs = np.array(list(product((0, 1, -1), repeat=len(messages)))[1:])
+    totals = signs.astype(np.uint64) @ np.array(messages)
     is_small = (np.abs(totals.view(np.int64).astype(float)) < 2.0**45).mean(axis=1) > 0.5
     return [tuple(row) for row in signs[is_small].tolist() if max(row) > 0]
 
 
-def tap(run: Toy, wire: Wire, receiver: str) -> list[tuple[FrameHeader, Words]]:
+def tap(run: Toy, wire: Wire, receiver: str) -> list[tuple[MessageHeader, Words]]:
     """Return all masked values that reached `receiver`, in time or not."""
-    frames = [(read_header(run, f), f.payload) for f in wire.frames if f.receiver == receiver]
-    return [(h, p.view(np.uint64)) for h, p in frames if p is not None and h.kind == "masked"]
+    messages = [(read_header(run, f), f.payload) for f in wire.messages if f.receiver == receiver]
+    return [(h, p.view(np.uint64)) for h, p in messages if p is not None and h.kind == "padded"]
 
 
 @pytest.mark.parametrize(
     "options",
     [
-        {"topology": Grid(rows=2, columns=3).build(1), "masks": Masks(k=2)},
+        {
+            "topology": Grid(rows=2, columns=3).build(1),
+            "secure_aggregation": SecureAggregation(k=2),
+        },
         {"aggregator": AgeWeighted()},
         {"aggregator": NeighbourhoodFedAvg()},
         {"aggregator": ReplaceOwn()},
         {"partners": Epidemic(4)},
         {"incidents": [Leave("ct-05", 0.1)]},
         {"incidents": [Leave("ct-05", 0.1)], "pace": Synchronous(catch_up=False)},
-        {"seal": True, "fine_tune": 1},
+        {"encrypt": True, "fine_tune": 1},
     ],
     ids=lambda options: "+".join(options),
 )
 def test_the_result_is_that_without_masks(options: dict[str, Any], tmp_path: Path) -> None:
     run = masked(**options)
-    outcome, plain = play(run, tmp_path), play(masked(**options | {"masks": None}), tmp_path)
+    outcome, plain = (
+        play(run, tmp_path),
+        play(masked(**options | {"secure_aggregation": None}), tmp_path),
+    )
     check_history(outcome, run)
-    assert outcome.of(events.SumUnmasked)
-    assert not outcome.of(events.SumGivenUp) + outcome.of(events.FrameRefused)
+    assert outcome.of(events.SecureSumCompleted)
+    assert not outcome.of(events.SecureSumAborted) + outcome.of(events.MessageRefused)
     for name, vector in plain.vectors.items():
         np.testing.assert_allclose(outcome.vectors[name], vector, rtol=0, atol=2e-7)
 
@@ -114,32 +122,34 @@ class StalenessWeighted(WeightedMean):
 def test_equal_models_stay_as_they_are_if_weights_depend_on_the_time(tmp_path: Path) -> None:
     run = masked(rounds=1, rate=0.0, task=Together, aggregator=StalenessWeighted())
     outcome = play(run, tmp_path)
-    assert len(outcome.of(events.SumUnmasked)) == 5
+    assert len(outcome.of(events.SecureSumCompleted)) == 5
     np.testing.assert_allclose(outcome.vectors[RECEIVER], run(RECEIVER).vector, rtol=0, atol=1e-6)
 
 
-def test_frames_hold_sums_only_and_keys_change_no_event(tmp_path: Path) -> None:
+def test_messages_hold_sums_only_and_keys_change_no_event(tmp_path: Path) -> None:
     runs, wires = [masked(rounds=2), masked(rounds=2)], [Wire(), Wire()]
     first, second = (conduct(run, wire, tmp_path) for run, wire in zip(runs, wires, strict=True))
     assert first.digest == second.digest
     tapped = [words for _, words in tap(runs[0], wires[0], RECEIVER)]
     assert not np.isin(tapped, [words for _, words in tap(runs[1], wires[1], RECEIVER)]).any()
     assert {opening[:4] for opening in list_openings(tapped)} == {(0,) * 4, (1,) * 4, (-1,) * 4}
-    others = [f for f in wires[0].frames if read_header(runs[0], f).kind not in ("masked", "view")]
+    others = [
+        f for f in wires[0].messages if read_header(runs[0], f).kind not in ("padded", "view")
+    ]
     assert {f.payload.nbytes for f in others if f.payload is not None} == {0, 24}
 
 
 def test_a_twin_that_goes_before_the_roll_call_costs_no_sum(tmp_path: Path) -> None:
     outcome = play(masked(rounds=1, incidents=[Leave("ct-05", 0.52)]), tmp_path)
-    assert [event.members for event in outcome.of(events.SumUnmasked)] == [3] * 4
+    assert [event.members for event in outcome.of(events.SecureSumCompleted)] == [3] * 4
     assert {w for event in outcome.of(events.Merged) for w in event.weights.values()} == {0.25}
 
 
-def test_a_late_frame_opens_nothing_but_the_sum_that_was_given_up(tmp_path: Path) -> None:
+def test_a_late_message_opens_nothing_but_the_sum_that_was_given_up(tmp_path: Path) -> None:
     slow = SlowLink((RECEIVER, "ct-05"), 0.68, 9.0, 200.0)  # from after the view is sent
     run, wire = masked(rounds=2, incidents=[slow], pace=Synchronous(2.0)), Wire()
     outcome = conduct(run, wire, tmp_path)
-    lost = next(event for event in outcome.of(events.SumGivenUp) if event.twin == RECEIVER)
+    lost = next(event for event in outcome.of(events.SecureSumAborted) if event.twin == RECEIVER)
     assert (lost.round, lost.reason, lost.silent) == (0, "a member fell silent", ("ct-05",))
     tapped = tap(run, wire, RECEIVER)
     assert [header.round for header, _ in tapped] == [0, 0, 0, 0, 1, 1, 1]
@@ -159,7 +169,7 @@ class CuriousReceiver:
             self.announce(twin, 0.0)
         self.draft = replace(self.twins[RECEIVER].offers[0].header, closes=1e6)
 
-    def announce(self, twin: MaskedTwin, at: float) -> None:
+    def announce(self, twin: SecureTwin, at: float) -> None:
         twin.begin(at)
         while twin.event_queue.next_time_of(QueueEventKind.DEADLINE) > 1e9:
             twin.advance(at + 0.6)
@@ -173,8 +183,8 @@ class CuriousReceiver:
         )  # fmt: skip
         self.twins[name].post(self.twins[RECEIVER].endpoint.send(header, payload)[1])
         step = self.twins[name].advance(self.t + 0.5)
-        refused = [event.code for event in step.events if isinstance(event, events.FrameRefused)]
-        return refused[0] if refused else step.messages[0].payload if step.messages else None
+        refused = [event.code for event in step.events if isinstance(event, events.MessageRefused)]
+        return refused[0] if refused else step.envelopes[0].payload if step.envelopes else None
 
     def make_view(self, names: list[str], weights: tuple[float, ...] = (0.2,) * 4) -> bytes:
         nonces = [
@@ -224,7 +234,7 @@ def test_views_that_would_show_a_single_twin_are_refused() -> None:
         assert curious.ask("ct-02", "view", curious.make_view(names, weights)) == "E430"
     view = curious.make_view(["ct-02", "ct-03", "ct-05"])
     assert curious.ask("ct-02", "view", view, ranges=((0, 3),)) == "E430"
-    assert curious.ask("ct-02", "masked", bytes(8 * LAYOUT.size + 8)) == "E409"
+    assert curious.ask("ct-02", "padded", bytes(8 * LAYOUT.size + 8)) == "E409"
     assert curious.ask("ct-02", "update", bytes(4 * LAYOUT.size)) == "E414"
     assert curious.ask("ct-02", "view", view).nbytes == 8 * LAYOUT.size + 8
 
@@ -241,7 +251,7 @@ def test_revived_twins_do_not_give_the_same_values_to_a_second_view() -> None:
     view = curious.make_view(SENDERS[:3])
     for name in SENDERS[:3]:
         before, twin = curious.twins[name].vector, curious.run(name)
-        assert isinstance(twin, MaskedTwin)
+        assert isinstance(twin, SecureTwin)
         twin.restore(curious.saved[name], 2)
         curious.twins[name] = twin
         curious.announce(twin, curious.t)
@@ -254,8 +264,8 @@ def test_other_values_get_other_masks_with_the_same_keys(tmp_path: Path) -> None
     run, wires = masked(rounds=1), [Wire(), Wire()]
     conduct(run, wires[0], tmp_path)
     conduct(replace(run, rate=0.3), wires[1], tmp_path)
-    frames = [words for wire in wires for _, words in tap(run, wire, RECEIVER)]
-    assert all(len({*signs[:4]}) == len({*signs[4:]}) == 1 for signs in list_openings(frames))
+    messages = [words for wire in wires for _, words in tap(run, wire, RECEIVER)]
+    assert all(len({*signs[:4]}) == len({*signs[4:]}) == 1 for signs in list_openings(messages))
 
 
 def test_values_beyond_fixed_point_stay_out_of_the_sums(tmp_path: Path) -> None:
@@ -273,7 +283,9 @@ def test_a_member_with_wrong_masks_spoils_no_model(tmp_path: Path) -> None:
             return steps
 
     outcome = conduct(masked(rounds=1), WrongKeys(), tmp_path)
-    assert [event.reason for event in outcome.of(events.SumGivenUp)] == ["masks did not cancel"] * 4
+    assert [event.reason for event in outcome.of(events.SecureSumAborted)] == [
+        "pads did not cancel"
+    ] * 4
     assert all(np.abs(vector).max() < 10 for vector in outcome.vectors.values())
 
 
@@ -298,9 +310,11 @@ def test_under_faults_each_value_is_in_one_sum_of_at_least_k(seed: int, tmp_path
     run, wire = masked_storm(seed), Wire()
     outcome = conduct(run, wire, tmp_path)
     check_history(outcome, run)
-    assert {event.code for event in outcome.of(events.FrameRefused)} <= {"E407", "E408", "E409"}
-    assert min(event.members for event in outcome.of(events.SumUnmasked)) >= 3
-    assert "masks did not cancel" not in {event.reason for event in outcome.of(events.SumGivenUp)}
+    assert {event.code for event in outcome.of(events.MessageRefused)} <= {"E407", "E408", "E409"}
+    assert min(event.members for event in outcome.of(events.SecureSumCompleted)) >= 3
+    assert "pads did not cancel" not in {
+        event.reason for event in outcome.of(events.SecureSumAborted)
+    }
     versions = defaultdict(set)
     for receiver in run.names:
         for header, words in tap(run, wire, receiver):
@@ -309,12 +323,12 @@ def test_under_faults_each_value_is_in_one_sum_of_at_least_k(seed: int, tmp_path
 
 
 @pytest.mark.slow
-def test_most_sums_survive_absences_and_lost_frames(tmp_path: Path) -> None:
+def test_most_sums_survive_absences_and_lost_messages(tmp_path: Path) -> None:
     topology = Exponential(twins=8).build(1)
     incidents = Absences(0.3, 6, 300).draw_outages(topology.names, 1)
     link, pace = Link(0.1, loss=0.1, timeout=0), Synchronous(5)
     outcome = play(masked(topology, rounds=8, incidents=incidents, link=link, pace=pace), tmp_path)
-    assert len(outcome.of(events.SumUnmasked)) > len(outcome.of(events.SumGivenUp)) > 0
+    assert len(outcome.of(events.SecureSumCompleted)) > len(outcome.of(events.SecureSumAborted)) > 0
 
 
 def test_a_run_with_restarts_ends_like_one_without(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from p2pftl.learning.interfaces import CurrentData, RoundWorkload
 from p2pftl.params import Vector
 from p2pftl.protocol.event_queue import StepResult
 from p2pftl.protocol.settings import CloudSettings
-from p2pftl.protocol.transport.messages import FRAME_PREFIX
+from p2pftl.protocol.transport.messages import MESSAGE_PREFIX
 from p2pftl.registry import find_policy, list_policies
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
@@ -64,7 +64,7 @@ Matrix = npt.NDArray[np.float64]
 class Quadratic(Together):
     """All start from one model, and each is pulled towards its own goal in every round."""
 
-    fit = Pull.fit
+    training = Pull.training
 
 
 GRAPHS = {
@@ -310,7 +310,9 @@ def test_a_storm_under_every_codec_gives_a_possible_history_and_models_near_each
     outcome = play(run, tmp_path)
     check_history(outcome, run)
     assert len(outcome.of(facts.TwinDone)) == 8
-    assert not [event for event in outcome.of(facts.FrameRefused) if event.code in ("E414", "E415")]
+    assert not [
+        event for event in outcome.of(facts.MessageRefused) if event.code in ("E414", "E415")
+    ]
     assert play(run, tmp_path, shuffle=3).digest == outcome.digest
 
 
@@ -318,7 +320,7 @@ def test_without_partners_nothing_is_sent_and_nothing_changes(tmp_path: Path) ->
     run = toy(partners=NoPartners())
     outcome = play(run, tmp_path)
     assert stacked(outcome.vectors).tobytes() == start(run).tobytes()
-    assert not outcome.of(facts.FrameSent)
+    assert not outcome.of(facts.MessageSent)
     assert len(outcome.of(facts.RoundDone)) == 8 * 5
 
 
@@ -330,7 +332,7 @@ def test_without_partners_nothing_is_sent_and_nothing_changes(tmp_path: Path) ->
 def worlds(draw: st.DrawFn, *, ties: bool = False) -> Toy:
     """A lockstep, undirected run in a hostile world.
 
-    `ties`: times that coincide, so that frames arrive exactly at deadlines.
+    `ties`: times that coincide, so that messages arrive exactly at deadlines.
     """
     topology = draw(st.sampled_from(list(GRAPHS.values()))).build(draw(st.integers(0, 3)))
     moments = st.integers(0, 30).map(lambda k: k / 4) if ties else st.floats(0, 8)
@@ -406,7 +408,7 @@ def test_three_thousand_worlds(run: Toy) -> None:
     keeps_the_mean(run)
 
 
-def test_two_frames_that_arrive_exactly_at_the_deadline_are_both_in_time(tmp_path: Path) -> None:
+def test_two_messages_that_arrive_exactly_at_the_deadline_are_both_in_time(tmp_path: Path) -> None:
     """Merging at the first of them would drop the second here, while its sender counts it."""
     run = toy(
         topologies.Complete(twins=3).build(1),
@@ -418,9 +420,9 @@ def test_two_frames_that_arrive_exactly_at_the_deadline_are_both_in_time(tmp_pat
 
 
 def test_a_twin_left_behind_gives_up_only_on_peers_that_gave_up_on_it(tmp_path: Path) -> None:
-    """Lost frames let peers run ahead.
+    """Lost messages let peers run ahead.
 
-    A frame of theirs that is overtaken by their next ones still counts, at both ends.
+    A message of theirs that is overtaken by their next ones still counts, at both ends.
     """
     link, pace = Link(latency=0.05, jitter=8.0, loss=0.5, timeout=0), Synchronous(catch_up=False)
     for seed in range(12):
@@ -430,7 +432,7 @@ def test_a_twin_left_behind_gives_up_only_on_peers_that_gave_up_on_it(tmp_path: 
 
 @hostile
 @given(worlds(), st.sampled_from([0.3, 1.0, 5.0]))
-def test_waiting_for_a_cloud_that_never_answers_lets_no_late_frame_in(
+def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
     run: Toy, wait: float
 ) -> None:
     """Gossip was over at its deadline, which the other end counts with."""
@@ -497,18 +499,18 @@ def test_a_twin_that_comes_back_when_all_is_over_takes_the_mean_of_its_partners_
 
 
 class Tapped(LocalSwarm):
-    """Keeps the header and the values of every frame that was delivered."""
+    """Keeps the header and the values of every message that was delivered."""
 
     def start(self, *brief: Any) -> list[StepResult]:
-        self.frames: dict[tuple[str, str, int], tuple[float, Matrix]] = {}
+        self.messages: dict[tuple[str, str, int], tuple[float, Matrix]] = {}
         return super().start(*brief)
 
     def _deliver(self, turn: int) -> MessageDelivered:
         parcel = self._in_flight[turn]
         assert parcel.payload is not None
-        said = msgpack.unpackb(parcel.head[FRAME_PREFIX.size :])
+        said = msgpack.unpackb(parcel.head[MESSAGE_PREFIX.size :])
         values = Dense().decode(parcel.payload.data, LAYOUT.size).values.astype(np.float64)
-        self.frames[parcel.sender, parcel.receiver, said["round"]] = (
+        self.messages[parcel.sender, parcel.receiver, said["round"]] = (
             said["mass"],
             said["mass"] * values,
         )
@@ -535,9 +537,9 @@ def mass_and_sum(run: Toy, folder: Path) -> tuple[float, Matrix, Matrix]:
     merged_or_late = {
         (event.sender, event.twin, event.round)
         for event in events
-        if isinstance(event, facts.FrameHeard)
+        if isinstance(event, facts.MessageReceived)
     }
-    shares += [share for frame, share in swarm.frames.items() if frame not in merged_or_late]
+    shares += [share for message, share in swarm.messages.items() if message not in merged_or_late]
     models = stacked({twin.name: twin.vector for twin in twins})
     return (
         math.fsum(mass for mass, _ in shares),
@@ -566,7 +568,7 @@ DIRECTED = {
 def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs(
     graph: Any, partners: Any, pace: Any, loss: float, tmp_path: Path
 ) -> None:
-    """The share of a frame known to be lost stays with its sender."""
+    """The share of a message known to be lost stays with its sender."""
     run = toy(
         graph.build(1),
         rounds=9,
@@ -669,7 +671,7 @@ def test_nothing_crosses_a_cut_and_after_healing_the_twins_agree_again(
     outcome = play(during, tmp_path)
     assert not [
         event
-        for event in outcome.of(facts.FrameHeard)
+        for event in outcome.of(facts.MessageReceived)
         if (event.sender in left) != (event.twin in left)
     ]
     halves = stacked(outcome.vectors)
@@ -679,7 +681,7 @@ def test_nothing_crosses_a_cut_and_after_healing_the_twins_agree_again(
     outcome = play(healed, tmp_path)
     check_history(outcome, healed)
     assert disagreement(stacked(outcome.vectors)) < 1e-3 * disagreement(halves)
-    assert {event.lost for event in outcome.of(facts.FrameSent)} == {"", "partition"}
+    assert {event.lost for event in outcome.of(facts.MessageSent)} == {"", "partition"}
 
 
 @pytest.mark.parametrize("aggregator", list_aggregator_cases())
@@ -691,7 +693,7 @@ def test_a_twin_that_sends_nan_is_refused_by_each_neighbour_and_the_run_goes_on(
 ) -> None:
     run = toy(rounds=6, task=Poison, pace=pace, aggregator=find_policy("aggregator", aggregator)())
     outcome = play(run, tmp_path)
-    poisoned = outcome.of(facts.FrameRefused)
+    poisoned = outcome.of(facts.MessageRefused)
     assert {(event.twin, event.sender) for event in poisoned if event.code == "E415"} == {
         ("ct-02", "ct-01"),
         ("ct-08", "ct-01"),
@@ -707,8 +709,8 @@ def test_a_duplicate_is_refused_once_and_changes_nothing(tmp_path: Path) -> None
     single, doubled = (
         play(toy(rounds=5, link=Link(duplication=share)), tmp_path) for share in (0.0, 0.99)
     )
-    copies = sum(event.copies == 2 for event in doubled.of(facts.FrameSent))
-    refused = doubled.of(facts.FrameRefused)
+    copies = sum(event.copies == 2 for event in doubled.of(facts.MessageSent))
+    refused = doubled.of(facts.MessageRefused)
     assert copies > 50
     assert len([event for event in refused if event.code == "E407"]) == copies
     assert stacked(single.vectors).tobytes() == stacked(doubled.vectors).tobytes()
@@ -727,11 +729,11 @@ def test_an_isolated_twin_trains_alone(tmp_path: Path) -> None:
 def losses(run: Toy, folder: Path) -> dict[tuple[str, str, int], bool]:
     return {
         (event.twin, event.to, event.round): event.lost == "loss"
-        for event in play(run, folder).of(facts.FrameSent)
+        for event in play(run, folder).of(facts.MessageSent)
     }
 
 
-def test_a_new_twin_or_the_cloud_changes_no_other_frames_luck(tmp_path: Path) -> None:
+def test_a_new_twin_or_the_cloud_changes_no_other_messages_luck(tmp_path: Path) -> None:
     link = Link(loss=0.3, jitter=0.2)
     few = losses(toy(topologies.Star(twins=5).build(1), rounds=8, link=link), tmp_path)
     many = losses(toy(topologies.Star(twins=6).build(1), rounds=8, link=link), tmp_path)
@@ -744,7 +746,9 @@ def test_a_new_twin_or_the_cloud_changes_no_other_frames_luck(tmp_path: Path) ->
     for more in (many, with_cloud):
         shared = few.keys() & more.keys()
         assert len(shared) > 40
-        assert {frame: few[frame] for frame in shared} == {frame: more[frame] for frame in shared}
+        assert {message: few[message] for message in shared} == {
+            message: more[message] for message in shared
+        }
 
 
 def test_a_new_twin_elsewhere_changes_no_bit_of_what_a_twin_learns(tmp_path: Path) -> None:

@@ -17,14 +17,14 @@ from p2pftl.learning.config import CLASSIFICATION_METRICS
 VENDORS = ("SIEMENS", "GE", "PHILIPS", "TOSHIBA")
 KERNELS = ("bone", "standard", "lung", "soft")
 CLASSES = ("clear", "ground glass", "nodule")
-FRAME = 48_200
+MESSAGE = 48_200
 CLOUD_DOWN = (62.0, 128.0)
 
 
 class Staged:
     """Twin i fits for a time of its own.
 
-    Frames take 0.2 s and 5 MB/s; the rest is a script scaled to `rounds`.
+    Messages take 0.2 s and 5 MB/s; the rest is a script scaled to `rounds`.
     """
 
     def __init__(
@@ -126,9 +126,9 @@ class Staged:
             "incidents": self.script(),
             "predicted": {
                 "bytes": 9_400_000,
-                "frames": 195,
+                "messages": 195,
                 "virtual_seconds": 190.0,
-                "frame_bytes": FRAME,
+                "message_bytes": MESSAGE,
                 "header_bytes": 400,
             },
             "model": {
@@ -147,7 +147,7 @@ class Staged:
                 "mixing": "metropolis",
             },
             "data": {
-                "use": "phantom",
+                "use": "synthetic_ct",
                 "synthetic": self.synthetic,
                 "classes": list(CLASSES),
                 "patients": 120,
@@ -215,7 +215,7 @@ class Staged:
         times = {name: self.fits(i) for i, name in enumerate(self.names)}
         if self.exchange:
             for i, name in enumerate(self.names):
-                self.frames(i, name, times[name])
+                self.messages(i, name, times[name])
         for i, name in enumerate(self.names):
             self.learning(i, name, times[name])
         self.incidents()
@@ -244,21 +244,21 @@ class Staged:
             t = until + 1.5
         return found
 
-    def frames(self, i: int, name: str, fits: list[tuple[float, float]]) -> None:
+    def messages(self, i: int, name: str, fits: list[tuple[float, float]]) -> None:
         for number, (_, sent) in enumerate(fits, 1):
             for to in self.neighbours(i):
                 slow = 10 if {name, to} == set(self.names[:2]) and 30 < sent < 110 else 1
-                arrives = sent + 0.2 + FRAME / 5e6 * slow
+                arrives = sent + 0.2 + MESSAGE / 5e6 * slow
                 why = "loss" if self.random.random() < 0.03 else ""
                 if to in self.down and self.down[to][0] < arrives < self.down[to][1]:
                     why = "receiver down"
                 self.events.append(
-                    events.FrameSent(
+                    events.MessageSent(
                         t=sent,
                         twin=name,
                         to=to,
                         round=number,
-                        bytes=FRAME,
+                        bytes=MESSAGE,
                         arrives=None if why else arrives,
                         lost=why,
                     )
@@ -267,7 +267,7 @@ class Staged:
                     continue
                 if self.random.random() < 0.02:
                     self.events.append(
-                        events.FrameRefused(
+                        events.MessageRefused(
                             t=arrives,
                             twin=to,
                             sender=name,
@@ -279,7 +279,7 @@ class Staged:
                     continue
                 if number == 6 and i == 1:
                     self.events.append(
-                        events.FrameRefused(
+                        events.MessageRefused(
                             t=arrives,
                             twin=to,
                             sender=name,
@@ -290,12 +290,12 @@ class Staged:
                     )
                     continue
                 self.events.append(
-                    events.FrameHeard(
+                    events.MessageReceived(
                         t=arrives,
                         twin=to,
                         sender=name,
                         round=number,
-                        bytes=FRAME,
+                        bytes=MESSAGE,
                         staleness=arrives - sent,
                     )
                 )
@@ -306,12 +306,12 @@ class Staged:
     def ask_cloud(self, name: str, number: int, sent: float) -> None:
         dead = CLOUD_DOWN[0] < sent < CLOUD_DOWN[1]
         self.events.append(
-            events.FrameSent(
+            events.MessageSent(
                 t=sent,
                 twin=name,
                 to="cloud",
                 round=number,
-                bytes=FRAME,
+                bytes=MESSAGE,
                 arrives=None if dead else sent + 0.4,
                 lost="receiver down" if dead else "",
             )
@@ -325,8 +325,8 @@ class Staged:
             )
         )
         self.events.append(
-            events.FrameSent(
-                t=sent + 0.5, twin="cloud", to=name, round=number, bytes=FRAME, arrives=sent + 0.9
+            events.MessageSent(
+                t=sent + 0.5, twin="cloud", to=name, round=number, bytes=MESSAGE, arrives=sent + 0.9
             )
         )
         self.heard[name].append((sent + 0.9, "cloud"))
@@ -353,9 +353,9 @@ class Staged:
         before = 0.0
         for number, (start, end) in enumerate(fits, 1):
             level = 0.34 + (top - 0.34) * (1 - 0.76**number) + self.random.uniform(-0.03, 0.03)
-            self.events.append(events.FitStarted(t=start, twin=name, round=number, until=end))
+            self.events.append(events.TrainingStarted(t=start, twin=name, round=number, until=end))
             self.events.append(
-                events.Fitted(
+                events.TrainingFinished(
                     t=end,
                     twin=name,
                     round=number,
@@ -397,7 +397,7 @@ class Staged:
                     t=merged,
                     twin=name,
                     round=number,
-                    bytes_sent=2 * FRAME * number,
+                    bytes_sent=2 * MESSAGE * number,
                     heard=len(came),
                 )
             )
@@ -517,7 +517,7 @@ def save(run: Path, **options: Any) -> Path:
     with EventRecorder(run / "events.msgpack") as sink:
         for event in staged(**options):
             sink(event)
-    with EventRecorder(run / "control" / "events.msgpack") as sink:
+    with EventRecorder(run / "local_baseline" / "events.msgpack") as sink:
         for event in staged(**{**options, "exchange": False}):
             sink(event)
     (run / "previews").mkdir()

@@ -20,7 +20,7 @@ from tests.runs import STORM, Ran, here, write_scenario
 
 
 @pytest.fixture(scope="module")
-def device_run(tmp_path_factory: pytest.TempPathFactory, phantoms: Path) -> Ran:
+def device_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> Ran:
     """Three twins.
 
     Ct-01's CT numbers step by 9 HU, so its next phantom fails; ct-02's process is killed and comes
@@ -33,14 +33,14 @@ def device_run(tmp_path_factory: pytest.TempPathFactory, phantoms: Path) -> Ran:
     ]
     scenario = write_scenario(
         place,
-        data={**STORM["data"], "cache": str(phantoms)},
+        data={**STORM["data"], "cache": str(synthetic_cache)},
         incidents=incidents,
         rounds=8,
         device={"day_s": 10},
         arrivals={"rate": 360.0},
-        fit={**STORM["fit"], "seconds_per_sample": 0.5},
+        training={**STORM["training"], "seconds_per_sample": 0.5},
         cloud=None,
-        control=None,
+        local_baseline=None,
         links=None,
         pace={"use": "synchronous"},
         models="trained",

@@ -106,7 +106,7 @@ def test_a_run_folder_its_twins_and_one_log_are_all_places_to_ask(tmp_path: Path
     logs = DeviceLogWriter(tmp_path / "twins")
     for event in simulate_events("ct-01", [], 10 * DAY_S):
         logs(event)
-    base = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: phantom}\n"
+    base = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
     (tmp_path / "scenario.yaml").write_text(f"{base}device: {{day_s: {DAY_S}}}\n")
     log = tmp_path / "twins" / f"ct-01{DEVICE_LOG_SUFFIX}"
     before = log.read_bytes()

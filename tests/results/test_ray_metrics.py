@@ -6,7 +6,7 @@ import pytest
 
 from p2pftl import events
 from p2pftl.learning.config import CLASSIFICATION_METRICS
-from tests.report.staged import FRAME, staged
+from tests.report.staged import MESSAGE, staged
 
 
 class Told:
@@ -58,8 +58,8 @@ def test_every_twin_has_loss_scores_bytes_staleness_and_round(exported):
 
 def test_values_are_those_of_the_events(exported):
     _, made = exported
-    sent = sum(isinstance(event, events.FrameSent) for event in staged())
-    assert sum(made["p2pftl_bytes_sent"].values.values()) == sent * FRAME
+    sent = sum(isinstance(event, events.MessageSent) for event in staged())
+    assert sum(made["p2pftl_bytes_sent"].values.values()) == sent * MESSAGE
     assert set(made["p2pftl_round"].values.values()) == {12}
     last = [
         event

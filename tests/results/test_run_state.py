@@ -17,7 +17,7 @@ from p2pftl.results.formatting import (
     format_wall_time,
 )
 from p2pftl.results.run_state import RunState
-from tests.report.staged import FRAME, staged
+from tests.report.staged import MESSAGE, staged
 
 
 def folded(stream):
@@ -27,12 +27,12 @@ def folded(stream):
     return board
 
 
-def test_bytes_and_frames_are_those_that_were_sent():
+def test_bytes_and_messages_are_those_that_were_sent():
     stream = staged()
-    sent = [event for event in stream if isinstance(event, fact.FrameSent)]
+    sent = [event for event in stream if isinstance(event, fact.MessageSent)]
     board = folded(stream)
-    assert board.bytes == FRAME * len(sent) == sum(row.sent for row in board.all_participants())
-    assert board.frames_lost == sum(event.arrives is None for event in sent)
+    assert board.bytes == MESSAGE * len(sent) == sum(row.sent for row in board.all_participants())
+    assert board.messages_lost == sum(event.arrives is None for event in sent)
 
 
 def test_progress_never_falls_and_ends_at_one():
@@ -60,7 +60,7 @@ def test_rounds_counted_from_zero_and_from_one_look_the_same():
     shown = []
     for base in (0, 1):
         done = [
-            fact.FitStarted(t=1.0, twin="a", round=base, until=2.0),
+            fact.TrainingStarted(t=1.0, twin="a", round=base, until=2.0),
             fact.RoundDone(t=2.0, twin="a", round=base, bytes_sent=0, heard=0),
         ]
         shown.append(folded(one + done).rows["a"].round)
@@ -175,7 +175,10 @@ def test_a_fit_that_was_thrown_away_is_noted():
     board = folded(
         [
             make_run_planned(),
-            *(fact.FitRejected(t=1.0, twin="a", round=k, reason="not finite") for k in range(3)),
+            *(
+                fact.TrainingRejected(t=1.0, twin="a", round=k, reason="not finite")
+                for k in range(3)
+            ),
         ]
     )
     assert [(note.text, note.count) for note in board.notes] == [

@@ -18,7 +18,7 @@ from p2pftl.results.summary import (
     write_summary,
 )
 from tests.report.devices import watched
-from tests.report.staged import FRAME, staged
+from tests.report.staged import MESSAGE, staged
 
 
 def summed(**options):
@@ -28,39 +28,39 @@ def summed(**options):
     return sink
 
 
-def document(control=None, **options):
+def document(local_baseline=None, **options):
     return summed(**options).to_dict(
         digest="ab" * 16,
         executor="local",
         wall_seconds=12.5,
         consensus_distance=0.01,
         versions={"p2pftl": "0"},
-        control=control,
+        local_baseline=local_baseline,
     )
 
 
 def test_it_holds_everything_that_tools_were_promised():
     content = document()
     promised = (
-        "name seed digest executor rounds virtual_seconds wall_seconds bytes_sent frames degraded"
+        "name seed digest executor rounds virtual_seconds wall_seconds bytes_sent messages degraded"
         " status twins mean worst"
     )
     promised += " consensus_distance versions"
     assert set(promised.split()) <= content.keys()
-    assert content["frames"].keys() == {"sent", "delivered", "lost", "refused"}
+    assert content["messages"].keys() == {"sent", "delivered", "lost", "refused"}
     assert set(content["twins"]) == {f"ct-0{i}" for i in range(1, 9)}
     for twin in content["twins"].values():
         assert {"test", "validation", "rounds", "bytes_sent", "incarnation", "model"} <= twin.keys()
         assert {*CLASSIFICATION_METRICS.keys, "confusion"} <= twin["test"].keys()
         assert sum(map(sum, twin["test"]["confusion"])) >= 100
-    assert "control" not in content
+    assert "local_baseline" not in content
 
 
-def test_frames_and_bytes_add_up():
+def test_messages_and_bytes_add_up():
     content = document()
-    frames = content["frames"]
-    assert frames["sent"] == frames["delivered"] + frames["lost"]
-    assert content["bytes_sent"] == frames["sent"] * FRAME
+    messages = content["messages"]
+    assert messages["sent"] == messages["delivered"] + messages["lost"]
+    assert content["bytes_sent"] == messages["sent"] * MESSAGE
     assert (
         content["bytes_sent"]
         == sum(twin["bytes_sent"] for twin in content["twins"].values())
@@ -85,17 +85,17 @@ def test_undefined_metrics_are_left_out_of_the_mean_and_null_if_nobody_has_them(
 
 
 def test_the_control_is_compared_pairwise_by_student_t():
-    content = document(control=summed(exchange=False))
+    content = document(local_baseline=summed(exchange=False))
     other = {
         name: twin["test"]["accuracy"] for name, twin in document(exchange=False)["twins"].items()
     }
     gains = [content["twins"][name]["test"]["accuracy"] - other[name] for name in other]
     low, high = stats.t.interval(0.95, len(gains) - 1, loc=fmean(gains), scale=stats.sem(gains))
-    control = content["control"]
-    assert control["margin"]["accuracy"] == pytest.approx(fmean(gains))
-    assert control["interval"]["accuracy"] == pytest.approx([low, high])
-    assert control["pairs"] == 8
-    assert control["mean"]["accuracy"] == pytest.approx(fmean(other.values()))
+    local_baseline = content["local_baseline"]
+    assert local_baseline["margin"]["accuracy"] == pytest.approx(fmean(gains))
+    assert local_baseline["interval"]["accuracy"] == pytest.approx([low, high])
+    assert local_baseline["pairs"] == 8
+    assert local_baseline["mean"]["accuracy"] == pytest.approx(fmean(other.values()))
 
 
 def test_one_difference_has_no_interval():

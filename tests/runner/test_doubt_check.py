@@ -1,4 +1,4 @@
-"""Liars are named in events, terminal and report, and a result in doubt ends `degraded`."""
+"""Attackers are named in events, terminal and report, and a result in doubt ends `degraded`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from p2pftl.strategies.robust import CoordinateMedian, NearestNeighbourAveraging
 from tests.runs import here
 
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "attack.yaml"
-LIARS = ["ct-01", "ct-02", "ct-03"]
+ATTACKERS = ["ct-01", "ct-02", "ct-03"]
 SCRIPT = [ScriptedAttack(SignFlip(), ("x", "y"), at=10.0)]
 HONEST = dict.fromkeys("bcde", 0.1)
 
@@ -44,21 +44,23 @@ def check(
     return doubts.reasons
 
 
-def screened(round: int, by: str = "a", sender: str = "x") -> events.Event:
+def filtered(round: int, by: str = "a", sender: str = "x") -> events.Event:
     return events.UpdateRefused(t=round, twin=by, sender=sender, round=round, reason="huge")
 
 
 def refused(code: str) -> events.Event:
-    return events.FrameRefused(t=1.0, twin="a", sender="x", round=0, code=code, reason="false")
+    return events.MessageRefused(t=1.0, twin="a", sender="x", round=0, code=code, reason="false")
 
 
-def sent_by_liars(t: float, receiver: str = "a") -> list[events.Event]:
+def sent_by_attackers(t: float, receiver: str = "a") -> list[events.Event]:
     return [
         event
         for name in "xy"
         for event in (
-            events.FitStarted(t=t, twin=name, round=4, until=t + 1),
-            events.FrameHeard(t=t + 1, twin=receiver, sender=name, round=4, bytes=1, staleness=0),
+            events.TrainingStarted(t=t, twin=name, round=4, until=t + 1),
+            events.MessageReceived(
+                t=t + 1, twin=receiver, sender=name, round=4, bytes=1, staleness=0
+            ),
         )
     ]
 
@@ -68,14 +70,14 @@ def merged(**weights: float) -> events.Event:
 
 
 def test_an_unscripted_suspect_puts_the_result_in_doubt() -> None:
-    history = [screened(0), screened(1, by="b"), screened(2)]
-    assert check(history) == ["x is suspected of lying: a, b refused 3 frames, because: huge"]
+    history = [filtered(0), filtered(1, by="b"), filtered(2)]
+    assert check(history) == ["x is suspected of lying: a, b refused 3 messages, because: huge"]
     assert "because: false (E420)" in check([refused("E420")])[0]
     assert check([*history, refused("E420")], SCRIPT) == []
 
 
 def test_two_odd_rounds_and_bad_links_make_no_suspect() -> None:
-    assert check([screened(round, by) for round in (0, 1) for by in "abcd"]) == []
+    assert check([filtered(round, by) for round in (0, 1) for by in "abcd"]) == []
     assert check([refused(code) for code in ("E401", "E406", "E407", "E409")] * 5) == []
 
 
@@ -99,23 +101,23 @@ def test_honest_heads_of_twins_with_mostly_one_class_make_no_suspect(tmp_path: P
 
 
 def test_scripted_lies_count_if_they_were_merged_beyond_what_the_rule_stands() -> None:
-    lies = [*sent_by_liars(12.0), merged(x=0.1, y=0.1)]
+    lies = [*sent_by_attackers(12.0), merged(x=0.1, y=0.1)]
     assert check(lies, SCRIPT)[0].startswith("a merged 2 lies of x, y, more than the rule")
-    assert check(lies, SCRIPT, NearestNeighbourAveraging(liars=1))
-    assert check(lies, SCRIPT, NearestNeighbourAveraging(liars=2)) == []
-    assert check([*sent_by_liars(12.0), merged(x=0.0, y=0.0)], SCRIPT) == []
-    assert check([*sent_by_liars(9.0), merged(x=0.1, y=0.1)], SCRIPT) == []  # before the attack
+    assert check(lies, SCRIPT, NearestNeighbourAveraging(attackers=1))
+    assert check(lies, SCRIPT, NearestNeighbourAveraging(attackers=2)) == []
+    assert check([*sent_by_attackers(12.0), merged(x=0.0, y=0.0)], SCRIPT) == []
+    assert check([*sent_by_attackers(9.0), merged(x=0.1, y=0.1)], SCRIPT) == []  # before the attack
 
 
-def test_a_liar_that_was_screened_uses_up_what_the_rule_stands() -> None:
-    history = [*sent_by_liars(12.0), screened(4), merged(y=0.1)]
-    assert check(history, SCRIPT, NearestNeighbourAveraging(liars=1))
-    assert check(history, SCRIPT, NearestNeighbourAveraging(liars=2)) == []
+def test_a_attacker_that_was_screened_uses_up_what_the_rule_stands() -> None:
+    history = [*sent_by_attackers(12.0), filtered(4), merged(y=0.1)]
+    assert check(history, SCRIPT, NearestNeighbourAveraging(attackers=1))
+    assert check(history, SCRIPT, NearestNeighbourAveraging(attackers=2)) == []
 
 
 def test_lies_in_the_cloud_count_too() -> None:
     merge = events.CloudMerged(t=20.0, twin="cloud", round=4, twins=(*HONEST, "x"), samples=5)
-    history = [*sent_by_liars(12.0, "cloud"), merge]
+    history = [*sent_by_attackers(12.0, "cloud"), merge]
     assert check(history, SCRIPT, None)[0].startswith("cloud merged 1 lie of x")
     assert check(history, SCRIPT, CoordinateMedian()) == []
 
@@ -123,9 +125,9 @@ def test_lies_in_the_cloud_count_too() -> None:
 def test_the_live_view_marks_a_suspect_and_says_each_reason_once() -> None:
     console = Console(file=io.StringIO(), width=120, height=30, record=True)
     display = LiveDisplay(console)
-    display(events.FitStarted(t=0.0, twin="x", round=0, until=1.0))
+    display(events.TrainingStarted(t=0.0, twin="x", round=0, until=1.0))
     for round in range(9):
-        display(screened(round))
+        display(filtered(round))
     console.print(display.draw(120, 30))
     screen = console.export_text()
     assert "! suspected" in screen
@@ -136,20 +138,22 @@ def test_the_live_view_marks_a_suspect_and_says_each_reason_once() -> None:
 def test_a_narrow_live_view_still_says_why(width: int) -> None:
     console = Console(file=io.StringIO(), width=width, height=24, record=True)
     display = LiveDisplay(console)
-    display(events.FitStarted(t=0.0, twin="x", round=0, until=1.0))
+    display(events.TrainingStarted(t=0.0, twin="x", round=0, until=1.0))
     for round in range(3):
-        display(screened(round, by=f"a-hospital-{round}"))
+        display(filtered(round, by=f"a-hospital-{round}"))
     console.print(display.draw(width, 24))
-    assert "a-hospital-2 refused 3 frames, because: huge" in " ".join(console.export_text().split())
+    assert "a-hospital-2 refused 3 messages, because: huge" in " ".join(
+        console.export_text().split()
+    )
 
 
-def test_late_frames_are_told_apart_from_lies() -> None:
+def test_late_messages_are_told_apart_from_lies() -> None:
     state = RunState()
     state.feed(refused("E409"))
-    assert state.describe_refused_frames() == "1 refused as late"
-    state.feed(screened(0))
+    assert state.describe_refused_messages() == "1 refused as late"
+    state.feed(filtered(0))
     state.feed(refused("E420"))
-    assert state.describe_refused_frames() == "3 refused"
+    assert state.describe_refused_messages() == "3 refused"
 
 
 def run_attack(out: Path, **settings: Any) -> p2pftl.Run:
@@ -162,28 +166,28 @@ def run_attack(out: Path, **settings: Any) -> p2pftl.Run:
     "exchange",
     [
         {},
-        {"aggregator": {"use": "krum", "liars": 2}},
+        {"aggregator": {"use": "krum", "attackers": 2}},
         {"partners": "none", "cloud": {"use": "fedavg", "every": 1, "wait": 30}},
     ],
     ids=["gossip", "krum", "cloud"],
 )
-def test_the_default_names_the_liars_and_the_others_learn(
+def test_the_default_names_the_attackers_and_the_others_learn(
     tmp_path: Path, exchange: dict[str, Any]
 ) -> None:
     run = run_attack(tmp_path / "run", **exchange)
-    assert {entry["sender"] for entry in run.summary["refusals"]} == set(LIARS)
+    assert {entry["sender"] for entry in run.summary["refusals"]} == set(ATTACKERS)
     assert run.summary["status"] == "done"
     assert run.summary["mean"]["accuracy"] > 0.4
     page = (run.path / "report.html").read_text()
     assert "Suspected of lying: ct-01, ct-02, ct-03." in page
-    screened = sum(entry["frames"] for entry in run.summary["refusals"])
-    assert run.summary["frames"]["refused"] == screened
-    assert f"0 lost, {screened} refused<" in page
+    filtered = sum(entry["messages"] for entry in run.summary["refusals"])
+    assert run.summary["messages"]["refused"] == filtered
+    assert f"0 lost, {filtered} refused<" in page
     assert "<td>screen: weights " in page
 
 
 def test_without_the_screen_all_are_ruined_and_the_run_says_so(tmp_path: Path) -> None:
-    summary = run_attack(tmp_path / "run", screen=False).summary
+    summary = run_attack(tmp_path / "run", update_filter=False).summary
     assert summary["mean"]["accuracy"] < 0.35
     assert summary["status"] == "degraded"
     assert "lies of ct-01, ct-02, ct-03" in summary["reasons"][0]
@@ -195,21 +199,25 @@ def test_without_the_screen_all_are_ruined_and_the_run_says_so(tmp_path: Path) -
 def test_the_screen_changes_nothing_for_honest_twins_with_one_class_each(tmp_path: Path) -> None:
     skewed = {"attacks": [], "data": {"images": 480, "split": "one_class"}}
     digests = {
-        run_attack(tmp_path / str(screen), screen=screen, **skewed).summary["digest"]
-        for screen in (True, False)
+        run_attack(tmp_path / str(update_filter), update_filter=update_filter, **skewed).summary[
+            "digest"
+        ]
+        for update_filter in (True, False)
     }
     assert len(digests) == 1
 
 
 def test_small_lies_pass_the_screen_and_put_the_result_in_doubt(tmp_path: Path) -> None:
-    summary = run_attack(tmp_path / "run", attacks=[{"use": "label_flip", "twins": LIARS}]).summary
+    summary = run_attack(
+        tmp_path / "run", attacks=[{"use": "label_flip", "twins": ATTACKERS}]
+    ).summary
     assert (summary["refusals"], summary["status"]) == ([], "degraded")
 
 
 def test_more_false_rounds_than_witnesses_put_the_result_in_doubt(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    attacks = [{"use": "false_round", "twins": LIARS[:2], "ahead": 3}]
+    attacks = [{"use": "false_round", "twins": ATTACKERS[:2], "ahead": 3}]
     small = {"attacks": attacks, "data": {"images": 180, "split": "iid"}}
     for witnesses, is_misled in ((1, True), (2, False)):
         run = run_attack(tmp_path / str(witnesses), pace={"witnesses": witnesses}, **small)
@@ -229,7 +237,7 @@ def test_inverted_models_pass_neither_a_cloud_with_clusters_nor_top_k(tmp_path: 
     attacks = [{"use": "sign_flip", "twins": ["ct-01"]}]
     summary = run_attack(tmp_path / "run", attacks=attacks, **settings).summary
     (refusal,) = summary["refusals"]
-    assert (refusal["sender"], refusal["frames"], summary["status"]) == ("ct-01", 14, "done")
+    assert (refusal["sender"], refusal["messages"], summary["status"]) == ("ct-01", 14, "done")
 
 
 def test_a_model_says_that_its_run_was_attacked(tmp_path: Path) -> None:
@@ -237,7 +245,7 @@ def test_a_model_says_that_its_run_was_attacked(tmp_path: Path) -> None:
     run = run_attack(tmp_path / "run", attacks=attacks, rounds=3, models="all")
     command = ["export", str(run.path), "--twin", "ct-05", "--format", "torchscript"]
     printed = CliRunner().invoke(app, command).stdout
-    assert "note its run was attacked, as scripted: ct-01 lies by backdoor" in printed
+    assert "note its run was attacked, as scripted: ct-01 attacks with backdoor" in printed
     assert "note suspected of lying in its run: ct-02" in printed
 
 

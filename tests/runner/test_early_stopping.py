@@ -154,15 +154,17 @@ def test_it_waits_as_many_evaluations_as_patience_says(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_run_that_ended_early_says_so_and_can_continue(tmp_path: Path, phantoms: Path) -> None:
+def test_a_run_that_ended_early_says_so_and_can_continue(
+    tmp_path: Path, synthetic_cache: Path
+) -> None:
     scenario = write_scenario(
         tmp_path,
         rounds=12,
-        data={**STORM["data"], "cache": str(phantoms)},
+        data={**STORM["data"], "cache": str(synthetic_cache)},
         stop={"metric": "accuracy", "patience": 2, "min_delta": 1.0},
         cloud=None,
         incidents=None,
-        control=None,
+        local_baseline=None,
     )
     stopped = here(scenario, out=tmp_path / "run")
     (early_end,) = stopped.of(StoppedEarly)

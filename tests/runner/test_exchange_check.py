@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from p2pftl.events import Event, FrameHeard, FrameRefused, FrameSent, RunPlanned
+from p2pftl.events import Event, MessageReceived, MessageRefused, MessageSent, RunPlanned
 from p2pftl.runner.exchange_check import ExchangeCheck
 from p2pftl.simulation.local import LocalSwarm
 from p2pftl.strategies.pace import Asynchronous, Synchronous
@@ -26,13 +26,13 @@ DUPLICATE = ("E407", "duplicate")
 
 
 def heard(twin: str, times: int = 1) -> list[Event]:
-    return [FrameHeard(t=1.0, twin=twin, sender="x", round=0, bytes=9, staleness=0.1)] * times
+    return [MessageReceived(t=1.0, twin=twin, sender="x", round=0, bytes=9, staleness=0.1)] * times
 
 
 def refused(twin: str, kind: tuple[str, str], times: int = 1, sender: str = "ct-09") -> list[Event]:
     code, reason = kind
     return [
-        FrameRefused(t=1.0, twin=twin, sender=sender, round=0, code=code, reason=reason)
+        MessageRefused(t=1.0, twin=twin, sender=sender, round=0, code=code, reason=reason)
     ] * times
 
 
@@ -48,7 +48,7 @@ def check(
 
 def test_it_is_said_who_what_and_why() -> None:
     assert check([*refused("a", BROKEN, 3), *refused("b", BROKEN, 2), *heard("c", 5)]) == [
-        "a, b could use next to nothing that others sent: 5 frames refused, because:"
+        "a, b could use next to nothing that others sent: 5 messages refused, because:"
         " header key closes has an impossible value (E412)"
     ]
 
@@ -73,7 +73,7 @@ def test_who_hears_nobody_any_more_is_named() -> None:
     assert "a could use" in check([*heard("a", 4), *refused("a", BROKEN, 5)])[0]
 
 
-def test_late_frames_count_where_they_were_waited_for() -> None:
+def test_late_messages_count_where_they_were_waited_for() -> None:
     late = refused("a", LATE, 4)
     assert "try a longer pace.deadline" in check(late)[0]
     assert check([*late, *heard("b")], lockstep=False) == []
@@ -81,22 +81,22 @@ def test_late_frames_count_where_they_were_waited_for() -> None:
     assert "try a longer cloud.wait" in check([*answers, *heard("b")], lockstep=False)[0]
 
 
-def test_who_waits_for_lost_frames_may_be_late() -> None:
-    lost = FrameSent(t=0.0, twin="b", to="c", round=0, bytes=9, arrives=None, lost="loss")
+def test_who_waits_for_lost_messages_may_be_late() -> None:
+    lost = MessageSent(t=0.0, twin="b", to="c", round=0, bytes=9, arrives=None, lost="loss")
     assert check([lost, *refused("a", LATE), *heard("b")]) == []
     assert check([lost, *refused("a", LATE), *refused("b", LATE)])
 
 
-def test_a_scripted_delay_explains_late_frames_but_no_broken_ones() -> None:
+def test_a_scripted_delay_explains_late_messages_but_no_broken_ones() -> None:
     slow = SlowScanner(twin="ct-09", at=0.0)
     assert check(refused("a", LATE, 4), incidents=[slow]) == []
     assert check(refused("a", BROKEN, 4), incidents=[slow])
     assert check(refused("a", LATE, 4), incidents=[HuDrift(twin="ct-09", at=0.0, rate=1.0)])
 
 
-def test_without_a_barrier_only_frames_of_the_last_round_may_all_be_late() -> None:
+def test_without_a_barrier_only_messages_of_the_last_round_may_all_be_late() -> None:
     def sent(round: int) -> list[Event]:
-        return [FrameSent(t=0.0, twin="ct-09", to="a", round=round, bytes=9, arrives=1.0)]
+        return [MessageSent(t=0.0, twin="ct-09", to="a", round=round, bytes=9, arrives=1.0)]
 
     late = refused("a", LATE)
     assert check([*sent(2), *late], lockstep=False) == []
@@ -111,21 +111,22 @@ def test_no_scripted_storm_is_a_failure(tmp_path: Path, run: Callable[..., Toy],
     made = run(pace=pace)
     fold = ExchangeCheck(lockstep=pace.lockstep, incidents=made.world.incidents)
     outcome = conduct(made, LocalSwarm(), tmp_path, watch=fold)
-    assert outcome.of(FrameRefused)
+    assert outcome.of(MessageRefused)
     assert fold.reasons == []
 
 
 def test_a_run_without_any_exchange_that_was_asked_for_is_degraded(
-    tmp_path: Path, phantoms: Path
+    tmp_path: Path, synthetic_cache: Path
 ) -> None:
     scenario = write_scenario(
-        tmp_path, STORM, data={**STORM["data"], "cache": str(phantoms)}, links={"latency": 500},
-        rounds=2, cloud=None, incidents=None, control=None,
+        tmp_path, STORM, data={**STORM["data"], "cache": str(synthetic_cache)},
+        links={"latency": 500},
+        rounds=2, cloud=None, incidents=None, local_baseline=None,
     )  # fmt: skip
     ran = here(scenario, out=tmp_path / "out")
     assert ran.code == 3
     assert ran.summary["status"] == "degraded"
     assert ran.summary["reasons"] == [
-        "ct-01, ct-02, ct-03 could use next to nothing that others sent: 12 frames refused,"
+        "ct-01, ct-02, ct-03 could use next to nothing that others sent: 12 messages refused,"
         " because: no round left to merge it in (E409), try a longer pace.deadline or faster links"
     ]

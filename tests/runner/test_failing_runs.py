@@ -30,8 +30,8 @@ BASE: dict[str, Any] = {
     "seed": 1,
     "rounds": 1,
     "topology": {"use": "ring", "twins": 3},
-    "data": {"use": "phantom", "patients": 12, "slices": 1},
-    "fit": {"steps": 1, "batch": 4},
+    "data": {"use": "synthetic_ct", "patients": 12, "slices": 1},
+    "training": {"steps": 1, "batch": 4},
 }
 CASES: list[tuple[str, str, Case]] = []
 
@@ -120,13 +120,18 @@ def an_archive_that_is_not_there(at: Path) -> dict[str, Any]:
 
 @case("E304")
 def fewer_patients_than_twins(at: Path) -> dict[str, Any]:
-    return {"data": {"use": "phantom", "patients": 6}, "topology": {"use": "ring", "twins": 8}}
+    return {"data": {"use": "synthetic_ct", "patients": 6}, "topology": {"use": "ring", "twins": 8}}
 
 
 @case("E307")
 def a_cache_that_is_a_file(at: Path) -> dict[str, Any]:
     return {
-        "data": {"use": "phantom", "patients": 12, "slices": 1, "cache": write_file(at / "cache")}
+        "data": {
+            "use": "synthetic_ct",
+            "patients": 12,
+            "slices": 1,
+            "cache": write_file(at / "cache"),
+        }
     }
 
 
@@ -204,8 +209,10 @@ def test_bad_scenarios_end_in_one_line(name: str, code: str, make: Case, tmp_pat
 
 
 @pytest.fixture
-def good(tmp_path: Path, phantoms: Path) -> Path:
-    return write_scenario(tmp_path / "given", BASE, data={**BASE["data"], "cache": str(phantoms)})
+def good(tmp_path: Path, synthetic_cache: Path) -> Path:
+    return write_scenario(
+        tmp_path / "given", BASE, data={**BASE["data"], "cache": str(synthetic_cache)}
+    )
 
 
 def run_until_refused(file: Path, out: Path | str, *more: str) -> str:
@@ -247,12 +254,12 @@ def test_force_writes_over_an_earlier_run_and_over_nothing_else(good: Path, tmp_
     out = tmp_path / "out"
     assert here(good, out=out).code == 0
     write_file(out / "notes.txt", b"keep me")
-    write_file(out / "control" / "old.txt")
+    write_file(out / "local_baseline" / "old.txt")
     again = here(good, "--force", "--set", "seed=2", out=out)
     assert again.code == 0
     assert again.summary["seed"] == 2
     assert (out / "notes.txt").exists()
-    assert not (out / "control").exists()
+    assert not (out / "local_baseline").exists()
 
 
 def test_a_scenario_that_was_mended_runs_into_the_same_folder(good: Path, tmp_path: Path) -> None:

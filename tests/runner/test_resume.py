@@ -17,7 +17,7 @@ from p2pftl import state_codec
 from p2pftl.errors import CheckpointError
 from p2pftl.events import Event, RunFinished, TwinDone
 from p2pftl.results.record import EventRecorder
-from p2pftl.runner.event_sinks import DivergedFits
+from p2pftl.runner.event_sinks import DivergedRounds
 from p2pftl.runner.run_folder import STATE_FOLDER
 from p2pftl.runner.signals import TIME_LIMIT_EXIT_CODE
 from p2pftl.scenario.plan import Plan
@@ -49,13 +49,13 @@ SHAPES: dict[str, Any] = {
         {"kind": "hu_step", "twin": "ct-01", "day": 2, "hu": 9},
     ],
     "checkpoint": {"seconds": 0},
-    "control": None,
+    "local_baseline": None,
 }
 
 
 @pytest.fixture(scope="module")
-def scenario(tmp_path_factory: pytest.TempPathFactory, phantoms: Path) -> Path:
-    data = {**STORM["data"], "cache": str(phantoms)}
+def scenario(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> Path:
+    data = {**STORM["data"], "cache": str(synthetic_cache)}
     return write_scenario(tmp_path_factory.mktemp("resume"), SHAPES, data=data)
 
 
@@ -135,11 +135,11 @@ def test_a_run_stopped_at_any_moment_continues_to_the_same_result(
 
 
 @pytest.fixture(scope="module")
-def short_run(tmp_path_factory: pytest.TempPathFactory, phantoms: Path) -> Ran:
+def short_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> Ran:
     """Three rounds of three twins, done."""
     folder = tmp_path_factory.mktemp("short")
-    data = {**STORM["data"], "cache": str(phantoms)}
-    file = write_scenario(folder, data=data, cloud=None, incidents=None, control=None)
+    data = {**STORM["data"], "cache": str(synthetic_cache)}
+    file = write_scenario(folder, data=data, cloud=None, incidents=None, local_baseline=None)
     return here(file, out=folder / "run")
 
 
@@ -164,14 +164,14 @@ def test_ctrl_c_when_all_twins_are_done_costs_nothing(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = short_run.of(TwinDone)[-1].twin
-    collect = DivergedFits.__call__
+    collect = DivergedRounds.__call__
 
-    def interrupt_after_last_twin(sink: DivergedFits, event: Event) -> None:
+    def interrupt_after_last_twin(sink: DivergedRounds, event: Event) -> None:
         collect(sink, event)
         if isinstance(event, TwinDone) and event.twin == last:
             signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr(DivergedFits, "__call__", interrupt_after_last_twin)
+    monkeypatch.setattr(DivergedRounds, "__call__", interrupt_after_last_twin)
     stopped = here(short_run.folder.parent / "storm.yaml", out=tmp_path / "run")
     assert (stopped.summary["status"], stopped.digest) == ("done", short_run.digest)
     assert stopped.models == short_run.models
@@ -189,13 +189,13 @@ def test_an_interrupted_pass_without_exchange_is_resumed(
     file, out = short_run.folder.parent / "storm.yaml", tmp_path / "run"
     with monkeypatch.context() as patch:
         patch.setattr(Plan, "without_exchange", interrupt)
-        stopped = here(file, "--set", "control=true", out=out)
+        stopped = here(file, "--set", "local_baseline=true", out=out)
     assert "continue with: p2pftl run --resume" in stopped.out
-    assert "control" not in stopped.summary  # no margin over half a run
-    whole = here(file, "--set", "control=true", out=tmp_path / "whole")
+    assert "local_baseline" not in stopped.summary  # no margin over half a run
+    whole = here(file, "--set", "local_baseline=true", out=tmp_path / "whole")
     resumed = here("--resume", out, out=out)
     assert resumed.digest == whole.digest
-    assert resumed.summary["control"] == whole.summary["control"]
+    assert resumed.summary["local_baseline"] == whole.summary["local_baseline"]
 
 
 def test_more_rounds_can_be_interrupted_before_they_begin(
@@ -215,9 +215,9 @@ def test_more_rounds_can_be_interrupted_before_they_begin(
 def test_a_run_that_was_resumed_after_its_first_twin_was_done_gets_more_rounds(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    collect = DivergedFits.__call__
+    collect = DivergedRounds.__call__
 
-    def interrupt_after_first_twin(sink: DivergedFits, event: Event) -> None:
+    def interrupt_after_first_twin(sink: DivergedRounds, event: Event) -> None:
         collect(sink, event)
         if isinstance(event, TwinDone):
             signal.raise_signal(signal.SIGINT)
@@ -226,7 +226,7 @@ def test_a_run_that_was_resumed_after_its_first_twin_was_done_gets_more_rounds(
     arguments = [part for change in changes for part in ("--set", change)]
     out = tmp_path / "run"
     with monkeypatch.context() as patch:
-        patch.setattr(DivergedFits, "__call__", interrupt_after_first_twin)
+        patch.setattr(DivergedRounds, "__call__", interrupt_after_first_twin)
         stopped = here(short_run.folder.parent / "storm.yaml", *arguments, out=out)
     assert stopped.summary["status"] == "interrupted"
     assert here("--resume", out, out=out).summary["status"] == "done"
@@ -249,7 +249,7 @@ def test_resume_starts_a_run_where_there_is_none(short_run: Ran, tmp_path: Path)
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ("fit.lr=0.5", "fit.lr is 0.5, the run was started with 0.05"),
+        ("training.lr=0.5", "training.lr is 0.5, the run was started with 0.05"),
         ("rounds=2", "the run has 3 rounds, 2 are asked for"),
         ("data.patients=25", "data.patients is 25"),
         ("cloud={use: fedavg}", "the run was started with not set"),

@@ -33,7 +33,7 @@ KEYS = {
     "virtual_seconds",
     "wall_seconds",
     "bytes_sent",
-    "frames",
+    "messages",
     "degraded",
     "status",
     "reasons",
@@ -50,7 +50,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def storm(place: Path, phantoms: Path) -> Path:
+def storm(place: Path, synthetic_cache: Path) -> Path:
     """Three twins and a cloud.
 
     An outage, a crash, a late joiner; scanners, one quarantined, and new studies; the same without
@@ -59,7 +59,7 @@ def storm(place: Path, phantoms: Path) -> Path:
     incidents = [*STORM["incidents"], {"kind": "hu_step", "twin": "ct-01", "day": 1, "hu": 9}]
     return write_scenario(
         place,
-        data={**STORM["data"], "cache": str(phantoms)},
+        data={**STORM["data"], "cache": str(synthetic_cache)},
         incidents=incidents,
         mixing="similarity",
         device={"day_s": 0.2},
@@ -91,7 +91,7 @@ def temporary(place: Path) -> Iterator[Path]:
 def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
     assert (first.code, first.err) == (0, "")
     assert sorted(path.name for path in first.folder.iterdir()) == [
-        "control",
+        "local_baseline",
         "events.msgpack",
         "models",
         "previews",
@@ -101,7 +101,7 @@ def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
         "summary.json",
         "twins",
     ]
-    assert sorted(path.name for path in (first.folder / "control").iterdir()) == [
+    assert sorted(path.name for path in (first.folder / "local_baseline").iterdir()) == [
         "events.msgpack",
         "models",
         "state",
@@ -124,9 +124,9 @@ def test_the_summary_holds_what_tools_read(first: Ran) -> None:
         3,
     )
     assert (found["status"], found["degraded"], found["reasons"]) == ("done", False, [])
-    frames = found["frames"]
-    assert frames["sent"] == frames["delivered"] + frames["lost"]
-    assert {"sent", "delivered", "lost", "refused"} <= frames.keys()
+    messages = found["messages"]
+    assert messages["sent"] == messages["delivered"] + messages["lost"]
+    assert {"sent", "delivered", "lost", "refused"} <= messages.keys()
     assert sorted(found["twins"]) == ["ct-01", "ct-02", "ct-03"]
     for twin in found["twins"].values():
         assert {*METRICS, "confusion"} <= twin["test"].keys()
@@ -134,8 +134,8 @@ def test_the_summary_holds_what_tools_read(first: Ran) -> None:
         assert twin["rounds"] == 3
     assert [twin["incarnation"] for twin in found["twins"].values()] == [1, 2, 1]
     assert set(METRICS) <= found["mean"].keys()
-    assert found["control"]["margin"].keys() >= set(METRICS)
-    assert found["bytes_sent"] == sum(event.bytes for event in first.of(facts.FrameSent))
+    assert found["local_baseline"]["margin"].keys() >= set(METRICS)
+    assert found["bytes_sent"] == sum(event.bytes for event in first.of(facts.MessageSent))
 
 
 def test_the_recorded_events_are_the_printed_digest(first: Ran) -> None:
@@ -181,12 +181,12 @@ def test_the_resolved_scenario_runs_the_same(first: Ran, storm: Path) -> None:
 def test_the_same_scenario_gives_the_same_digest_and_model_bytes(
     first: Ran, storm: Path, place: Path
 ) -> None:
-    again = here(storm, "--set", "control=false", "--quiet", out=place / "again")
+    again = here(storm, "--set", "local_baseline=false", "--quiet", out=place / "again")
     assert again.code == 0
     assert again.out.splitlines()[-2] == f"digest {first.digest}"
     assert again.models == first.models
     assert again.summary["consensus_distance"] == first.summary["consensus_distance"]
-    other = here(storm, "--set", "control=false", "--seed", "4", out=place / "other")
+    other = here(storm, "--set", "local_baseline=false", "--seed", "4", out=place / "other")
     assert other.digest != first.digest
     assert other.models != first.models
 
@@ -254,8 +254,8 @@ def test_ray_gives_the_digest_and_the_model_bytes_of_this_process(first: Ran, on
     assert on_ray.digest == first.digest
     assert on_ray.models == first.models
     assert on_ray.summary["executor"] == "ray"
-    assert on_ray.summary["control"] == first.summary["control"]
-    assert "control" in {path.name for path in on_ray.folder.iterdir()}
+    assert on_ray.summary["local_baseline"] == first.summary["local_baseline"]
+    assert "local_baseline" in {path.name for path in on_ray.folder.iterdir()}
 
 
 @pytest.mark.slow
@@ -268,7 +268,7 @@ def test_packed_twins_give_the_same_bits(
         "--workers",
         "2",
         "--set",
-        "control=false",
+        "local_baseline=false",
         "--quiet",
         out=place / "packed",
         temporary=temporary,
@@ -288,8 +288,8 @@ TINY: dict[str, Any] = {
     "seed": 5,
     "rounds": 2,
     "topology": {"use": "ring", "twins": 3},
-    "data": {"use": "phantom", "patients": 12, "slices": 1},
-    "fit": {"steps": 1, "batch": 4, "lr": 0.05},
+    "data": {"use": "synthetic_ct", "patients": 12, "slices": 1},
+    "training": {"steps": 1, "batch": 4, "lr": 0.05},
 }
 FAMILIES: dict[str, dict[str, Any]] = {
     "age-weighted": {"aggregator": "age_weighted"},
@@ -312,25 +312,25 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "fedbn": {"transfer": "fedbn"},
     "fedprox": {
         "transfer": {"use": "fedprox", "mu": 0.1},
-        "fit": {"optimizer": "adam", "lr": 1e-3, "epochs": 1},
+        "training": {"optimizer": "adam", "lr": 1e-3, "epochs": 1},
     },
 }
 
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_every_family_of_policies_runs_to_its_end(
-    family: str, tmp_path: Path, phantoms: Path
+    family: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:
     changes = FAMILIES[family]
     ran = here(
         write_scenario(
-            tmp_path, TINY, **{**changes, "data": {**TINY["data"], "cache": str(phantoms)}}
+            tmp_path, TINY, **{**changes, "data": {**TINY["data"], "cache": str(synthetic_cache)}}
         ),
         out=tmp_path / "out",
     )
     assert ran.code == 0, ran.out
     assert all(twin["rounds"] == 2 for twin in ran.summary["twins"].values())
-    assert ran.summary["frames"]["sent"] > 0
+    assert ran.summary["messages"]["sent"] > 0
 
 
 # ---------------------------------------------------------------------- data of other kinds
@@ -428,9 +428,11 @@ def test_pictures_of_real_studies_are_shown_only_on_request(
     assert ("data:image/png" in ran.page) is shown
 
 
-def test_pictures_of_synthetic_studies_can_be_left_out(tmp_path: Path, phantoms: Path) -> None:
+def test_pictures_of_synthetic_studies_can_be_left_out(
+    tmp_path: Path, synthetic_cache: Path
+) -> None:
     scenario = write_scenario(
-        tmp_path, TINY, data={**TINY["data"], "cache": str(phantoms)}, rounds=1
+        tmp_path, TINY, data={**TINY["data"], "cache": str(synthetic_cache)}, rounds=1
     )
     ran = here(scenario, "--set", "previews=false", out=tmp_path / "out")
     assert ran.code == 0
@@ -466,14 +468,16 @@ def test_real_ct_slices_of_four_vendors_run(real_data: Path, tmp_path: Path) -> 
 
 
 def test_a_fit_that_diverges_is_noted_and_the_run_is_not_simply_done(
-    tmp_path: Path, phantoms: Path
+    tmp_path: Path, synthetic_cache: Path
 ) -> None:
-    fit = {"lr": 100.0, "steps": 12, "batch": 4}
+    training = {"lr": 100.0, "steps": 12, "batch": 4}
     ran = here(
-        write_scenario(tmp_path, TINY, fit=fit, data={**TINY["data"], "cache": str(phantoms)}),
+        write_scenario(
+            tmp_path, TINY, training=training, data={**TINY["data"], "cache": str(synthetic_cache)}
+        ),
         out=tmp_path / "out",
     )
-    rejected = ran.of(facts.FitRejected)
+    rejected = ran.of(facts.TrainingRejected)
     assert ran.code == 3
     assert rejected
     assert all(twin["rounds"] == 2 for twin in ran.summary["twins"].values())

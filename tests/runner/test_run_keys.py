@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.errors import UsageError
-from p2pftl.protocol.security.encryption import FrameSealer
+from p2pftl.protocol.security.encryption import MessageCipher
 from p2pftl.protocol.security.key_files import open_key_folder, read_private_keys
 from p2pftl.runner.run_keys import KEYS_FILE, create_run_keys, load_run_keys
 from p2pftl.scenario.security import SecuritySection
@@ -78,10 +78,12 @@ def test_a_run_has_new_keys_and_the_same_when_it_is_resumed(tmp_path: Path, give
             load_run_keys(tmp_path / run, folder)
 
 
-def test_frames_are_sealed_by_default_only_on_a_cluster() -> None:
-    sections = (SecuritySection(), SecuritySection(seal="on"), SecuritySection(seal="off"))
-    sealed = [[one.is_sealed(on_cluster=is_on) for is_on in (False, True)] for one in sections]
-    assert sealed == [[False, True], [True, True], [False, False]]
+def test_messages_are_sealed_by_default_only_on_a_cluster() -> None:
+    sections = (SecuritySection(), SecuritySection(encrypt="on"), SecuritySection(encrypt="off"))
+    encrypted = [
+        [one.is_encrypted(on_cluster=is_on) for is_on in (False, True)] for one in sections
+    ]
+    assert encrypted == [[False, True], [True, True], [False, False]]
 
 
 def test_given_keys_and_sealing_change_no_result_and_leave_no_key_in_the_run(
@@ -95,14 +97,18 @@ def test_given_keys_and_sealing_change_no_result_and_leave_no_key_in_the_run(
     base = {"seed": 1, "rounds": 2, "topology": {"use": "ring", "twins": 2}, "data": data}
     file = write_scenario(tmp_path, base)
     receivers: list[str] = []
-    seal = FrameSealer.seal
-    monkeypatch.setattr(FrameSealer, "seal", lambda *a: (receivers.append(a[2]), seal(*a))[1])  # type: ignore[func-returns-value]
+    encrypt = MessageCipher.encrypt
+    monkeypatch.setattr(
+        MessageCipher, "encrypt", lambda *a: (receivers.append(a[2]), encrypt(*a))[1]
+    )  # type: ignore[func-returns-value]
     plain = here(file, out=tmp_path / "plain")
     assert not receivers
-    sealed = here(file, "--set", "security={keys: keys, seal: on}", out=tmp_path / "sealed")
-    assert (sealed.code, sealed.digest, len(receivers)) == (0, plain.digest, 4)
+    encrypted = here(
+        file, "--set", "security={keys: keys, encrypt: on}", out=tmp_path / "encrypted"
+    )
+    assert (encrypted.code, encrypted.digest, len(receivers)) == (0, plain.digest, 4)
     secret = read_private_keys(given, "ct-01").signing
-    files = [path for path in sealed.folder.rglob("*") if path.is_file()]
+    files = [path for path in encrypted.folder.rglob("*") if path.is_file()]
     assert not any(secret in path.read_bytes() for path in files)
     bound = ("--set", "security.keys=keys", "--set", "pooled=true")  # its twin has no key files
     assert here(file, *bound, out=tmp_path / "pooled").code == 0

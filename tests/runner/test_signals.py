@@ -88,9 +88,9 @@ def check_folder(run: Watched) -> None:
 @pytest.mark.ray
 @pytest.mark.parametrize("ray_start", ["fast", pytest.param("plain", marks=pytest.mark.slow)])
 def test_sigterm_in_the_rounds_of_a_run_on_ray(
-    ray_start: str, tmp_path: Path, short: Path, phantoms: Path
+    ray_start: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
-    with started(tmp_path, short, phantoms, "--ray-start", ray_start) as run:
+    with started(tmp_path, short, synthetic_cache, "--ray-start", ray_start) as run:
         run.until("round 2/400")
         sent = time.monotonic()
         run.signal(signal.SIGTERM)
@@ -102,9 +102,9 @@ def test_sigterm_in_the_rounds_of_a_run_on_ray(
 
 
 def test_ctrl_c_in_a_terminal_during_a_local_run(
-    tmp_path: Path, short: Path, phantoms: Path
+    tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
-    with in_terminal(tmp_path, short, phantoms, "--executor", "local") as (run, press):
+    with in_terminal(tmp_path, short, synthetic_cache, "--executor", "local") as (run, press):
         run.until(lambda: (tmp_path / "out" / "state").exists())
         time.sleep(1.0)
         sent = time.monotonic()
@@ -146,8 +146,8 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
     ("actors have read", 0.0, signal.SIGTERM, ()),
     ("round 1/400", 0.0, signal.SIGINT, ()),
     ("without exchange: round", 0.1, signal.SIGTERM, ("--set", "rounds=3")),
-    ("done at", 0.0, signal.SIGINT, ("--set", "rounds=2", "--set", "control=false")),
-    ("digest", 0.0, signal.SIGTERM, ("--set", "rounds=2", "--set", "control=false")),
+    ("done at", 0.0, signal.SIGINT, ("--set", "rounds=2", "--set", "local_baseline=false")),
+    ("digest", 0.0, signal.SIGTERM, ("--set", "rounds=2", "--set", "local_baseline=false")),
     ("start", 0.3, signal.SIGINT, ("--executor", "local")),
     ("round 1/400", 0.0, signal.SIGHUP, ("--executor", "local")),
     ("without exchange: round", 0.0, signal.SIGINT, ("--executor", "local", "--set", "rounds=3")),
@@ -164,10 +164,10 @@ def test_a_signal_at_any_moment(
     arguments: tuple[str, ...],
     tmp_path: Path,
     short: Path,
-    phantoms: Path,
+    synthetic_cache: Path,
 ) -> None:
     given = [argument.replace("FRESH", str(tmp_path / "fresh")) for argument in arguments]
-    with started(tmp_path, short, phantoms, *given) as run:
+    with started(tmp_path, short, synthetic_cache, *given) as run:
         if moment != "start":
             run.until(moment)
         time.sleep(delay)
@@ -186,11 +186,11 @@ def test_a_signal_at_any_moment(
 @pytest.mark.ray
 @pytest.mark.parametrize("moment", ["starting Ray", "importing torch", "first state", "ct-01"])
 def test_ctrl_c_in_a_terminal_reaches_every_process_of_a_run_on_ray(
-    moment: str, tmp_path: Path, short: Path, phantoms: Path
+    moment: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     # a fast start has imported torch before anybody could see it
     start = "plain" if moment == "importing torch" else "fast"
-    with in_terminal(tmp_path, short, phantoms, "--ray-start", start) as (run, press):
+    with in_terminal(tmp_path, short, synthetic_cache, "--ray-start", start) as (run, press):
         run.until((tmp_path / "out" / "state").exists if moment == "first state" else moment)
         time.sleep(0.5)
         sent = time.monotonic()
@@ -204,9 +204,9 @@ def test_ctrl_c_in_a_terminal_reaches_every_process_of_a_run_on_ray(
 @pytest.mark.ray
 @pytest.mark.parametrize("gap", [0.02, 0.5, 1.5])
 def test_whoever_presses_ctrl_c_again_and_again_gets_out_as_cleanly(
-    gap: float, tmp_path: Path, short: Path, phantoms: Path
+    gap: float, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
-    with in_terminal(tmp_path, short, phantoms) as (run, press):
+    with in_terminal(tmp_path, short, synthetic_cache) as (run, press):
         run.until(lambda: (tmp_path / "out" / "state").exists())
         sent = time.monotonic()
         for _ in range(4):

@@ -15,7 +15,7 @@ from p2pftl.scenario.load import load_scenario
 from tests.runs import ROOT, here
 
 EXAMPLE = ROOT / "examples" / "tensorboard_sink.yaml"
-SHORT = ("--set", "rounds=2", "--set", "fit.epochs=1", "--quiet")
+SHORT = ("--set", "rounds=2", "--set", "training.epochs=1", "--quiet")
 FRAGILE = """
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -54,7 +54,7 @@ class Collector:
 
 def test_a_sink_given_in_python_hears_all_that_is_recorded(tmp_path: Path) -> None:
     collector = Collector()
-    scenario = load_scenario(EXAMPLE, ["rounds=2", "sinks=[]", "control=true"])
+    scenario = load_scenario(EXAMPLE, ["rounds=2", "sinks=[]", "local_baseline=true"])
     code = run_scenario(
         scenario, out=tmp_path / "out", executor="local", address=None, quiet=True, force=False,
         sinks=[collector],

@@ -35,7 +35,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     cache = tmp_path_factory.mktemp("cache")
     (folder / "scenario.yaml").write_text(
         "name: small\nrounds: 2\nseed: 3\ntopology: {use: ring, twins: 2}\ndevice: {day_s: 2}\n"
-        f"data: {{use: phantom, patients: 12, slices: 1, validation: 0.5, cache: '{cache}'}}\n"
+        f"data: {{use: synthetic_ct, patients: 12, slices: 1, validation: 0.5, cache: '{cache}'}}\n"
     )
     logs = DeviceLogWriter(folder / "twins")
     for event in simulate_events("ct-01", [], 4.0):

@@ -15,7 +15,7 @@ BASE = {
     "seed": "7",
     "rounds": "5",
     "topology": "{use: ring, twins: 8}",
-    "data": "{use: phantom, split: {use: dirichlet, alpha: 0.3}}",
+    "data": "{use: synthetic_ct, split: {use: dirichlet, alpha: 0.3}}",
 }
 
 Write = Callable[..., Path]

@@ -11,7 +11,7 @@ from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.strategies.gates import GainGate, MeasuringGate
 from tests.scenario.conftest import Refusal, Write
 
-BOXES = "{use: phantom_boxes}"
+BOXES = "{use: synthetic_boxes}"
 
 
 def test_no_gate_is_the_default_and_leaves_no_trace_in_the_plan(write: Write) -> None:

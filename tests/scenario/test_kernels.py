@@ -9,7 +9,9 @@ from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scenario.load import load_scenario
 
-BASE = "rounds: 1\nseed: 1\ntopology: {use: ring, twins: 3}\ndata: {use: phantom}\ndevice: {}\n"
+BASE = (
+    "rounds: 1\nseed: 1\ntopology: {use: ring, twins: 3}\ndata: {use: synthetic_ct}\ndevice: {}\n"
+)
 KERNELS = "kernels: {Sharp60: {group: lung, mtf: [[0.3, 1.15], [0.7, 0.5], [0.85, 0.1]]}}\n"
 
 

@@ -60,9 +60,9 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
             "E109",
             "topology.twin: unknown key; did you mean twins?",
         ),
-        ("fit", "{lr: 0.1, ^bach: 4}", "E109", "did you mean batch?"),
+        ("training", "{lr: 0.1, ^bach: 4}", "E109", "did you mean batch?"),
         ("twins", "{ct-01: {^doze: 1}}", "E109", "did you mean dose?"),
-        ("data", "{use: phantom, ^splitt: iid}", "E109", "did you mean split?"),
+        ("data", "{use: synthetic_ct, ^splitt: iid}", "E109", "did you mean split?"),
         ("cloud", "{use: fedavg, links: {^latenzy: 1}}", "E109", "did you mean latency?"),
         (
             "incidents",
@@ -82,8 +82,8 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("topology", "^{twins: 8}", "E110", "`use` is missing"),
         ("topology", "^{use: grid, rows: 2}", "E110", "topology.columns is missing"),
         ("seed", "^1.5", "E110", "must be a whole number"),
-        ("fit", "^3", "E110", "must be a mapping"),
-        ("fit", "{lr: ^fast}", "E110", "must be a number"),
+        ("training", "^3", "E110", "must be a mapping"),
+        ("training", "{lr: ^fast}", "E110", "must be a number"),
         ("twins", "^[ct-01]", "E110", "must be a mapping"),
         ("twins", "{ct-01: ^fast}", "E110", "must be a mapping"),
         ("incidents", "^{kind: crash}", "E110", "must be a list"),
@@ -95,30 +95,30 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("links", "{latency: ^1:30}", "E111", "base 60"),
         ("name", "^12", "E112", 'must be text; quote it: "12"'),
         ("name", "^true", "E112", 'quote it: "true"'),
-        ("control", "^yes", "E112", "write true"),
-        ("control", "^off", "E112", "write false"),
+        ("local_baseline", "^yes", "E112", "write true"),
+        ("local_baseline", "^off", "E112", "write false"),
         ("name", "^2026-01-02", "E112", "date"),
         ("topology", "{use: ^8}", "E112", "must be text"),
         ("links", "{latency: ^.nan}", "E113", "finite"),
-        ("fit", "{lr: ^.inf}", "E113", "finite"),
+        ("training", "{lr: ^.inf}", "E113", "finite"),
         ("rounds", "^0", "E118", "must be >= 1"),
         ("rounds", "^-1", "E118", "must be >= 1"),
         ("rounds", "^1e12", "E118", "must be <= 1000000"),
         ("seed", "^-1", "E118", "must be >= 0"),
-        ("fit", "{batch: ^0}", "E118", "fit.batch = 0: must be >= 1"),
-        ("fit", "{lr: ^0}", "E118", "must be > 0"),
-        ("fit", "{momentum: ^1.0}", "E118", "must be < 1"),
+        ("training", "{batch: ^0}", "E118", "training.batch = 0: must be >= 1"),
+        ("training", "{lr: ^0}", "E118", "must be > 0"),
+        ("training", "{momentum: ^1.0}", "E118", "must be < 1"),
         ("links", "{latency: ^-1}", "E118", "must be >= 0"),
         ("links", "{loss: ^1.2}", "E118", "must be < 1"),
         ("links", "{bandwidth: ^0}", "E118", "must be >= 1"),
         (
             "data",
-            "{use: phantom, split: {use: dirichlet, alpha: ^0}}",
+            "{use: synthetic_ct, split: {use: dirichlet, alpha: ^0}}",
             "E118",
             "data.split.alpha = 0: must be > 0",
         ),
-        ("data", "{use: phantom, test: ^0.9}", "E118", "must be < 0.9"),
-        ("data", "{use: phantom, validation: ^0}", "E118", "must be > 0"),
+        ("data", "{use: synthetic_ct, test: ^0.9}", "E118", "must be < 0.9"),
+        ("data", "{use: synthetic_ct, validation: ^0}", "E118", "must be > 0"),
         ("partners", "{use: random, k: ^0}", "E118", "must be >= 1"),
         ("pace", "{use: synchronous, deadline: ^0}", "E118", "must be > 0"),
         ("cloud", "{use: fedavg, every: ^0}", "E118", "cloud.every = 0"),
@@ -136,7 +136,12 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("device", "{day_s: ^0}", "E118", "must be >= 0.001"),
         ("device", "{history: ^-1}", "E118", "must be >= 0"),
         ("device", "{recovery_tolerance: ^2}", "E118", "must be <= 1"),
-        ("data", "{use: phantom, ^opposed: [ct-01]}", "E109", "its name is now permuted_labels"),
+        (
+            "data",
+            "{use: synthetic_ct, ^opposed: [ct-01]}",
+            "E109",
+            "its name is now permuted_labels",
+        ),
         ("^detector", "{stages: 1}", "E109", "write task: {use: detection, ...}"),
         ("pace", "{use: asynchronous, ^bound: 3}", "E109", "its name is now max_staleness"),
         ("device", "{^histroy: 3}", "E109", "did you mean history?"),
@@ -189,9 +194,14 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("aggregator", "^mean", "E126", "no such aggregator"),
         ("aggregator", "^weigthed_mean", "E126", "did you mean weighted_mean?"),
         ("model", "{backbone: ^resnet}", "E126", "did you mean resnet18?"),
-        ("fit", "{optimizer: ^adamw}", "E126", "did you mean adam?"),
+        ("training", "{optimizer: ^adamw}", "E126", "did you mean adam?"),
         ("twins", "{ct-01: {vendor: ^SIMENS}}", "E126", "did you mean SIEMENS?"),
-        ("data", "{use: phantom, split: {use: ^dirichlett}}", "E126", "did you mean dirichlet?"),
+        (
+            "data",
+            "{use: synthetic_ct, split: {use: ^dirichlett}}",
+            "E126",
+            "did you mean dirichlet?",
+        ),
         ("incidents", "[{kind: ^outtage, twin: ct-01, at: 1}]", "E126", "did you mean outage?"),
         ("model", "{weights: ^nowhere.safetensors}", "E127", "no such file"),
         ("model", "{weights: ^model.pth}", "E127", "never loaded"),
@@ -202,8 +212,8 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
             "did you mean IMAGENET1K_V1?",
         ),
         ("model", "{weights: ^IMAGENET1K_V1}", "E127", "compact"),
-        ("fit", "{epochs: 2, steps: ^5}", "E128", "epochs and steps"),
-        ("data", "{use: phantom, permuted_labels: [ct-01, ^ct-99]}", "E120", "no twin ct-99"),
+        ("training", "{epochs: 2, steps: ^5}", "E128", "epochs and steps"),
+        ("data", "{use: synthetic_ct, permuted_labels: [ct-01, ^ct-99]}", "E120", "no twin ct-99"),
         ("topology", "^ring", "E128", "add twins: 8"),
         ("version", "^2", "E133", "upgrade"),
         ("name", "^${USER}", "E135", "environment variables"),
@@ -432,8 +442,12 @@ def test_a_missing_name_is_the_file_s(write: Write) -> None:
 
 
 def test_numbers_without_a_dot_are_numbers_everywhere(write: Write) -> None:
-    scenario = load_scenario(write(fit="{lr: 1e-3, batch: 1e1}", links="{bandwidth: 5e7}"))
-    assert (scenario.fit.lr, scenario.fit.batch, scenario.links.bandwidth) == (0.001, 10, 5e7)
+    scenario = load_scenario(write(training="{lr: 1e-3, batch: 1e1}", links="{bandwidth: 5e7}"))
+    assert (scenario.training.lr, scenario.training.batch, scenario.links.bandwidth) == (
+        0.001,
+        10,
+        5e7,
+    )
 
 
 def test_paths_start_at_the_file_else_at_the_working_folder(
@@ -480,7 +494,7 @@ def test_nothing_but_our_own_errors_comes_out(write: Write) -> None:
     ]
     others = [
         "model",
-        "fit",
+        "training",
         "transfer",
         "cloud",
         "links",

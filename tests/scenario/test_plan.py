@@ -34,7 +34,7 @@ from p2pftl.scenario.plan import Plan, add_network, compile_plan
 from p2pftl.scenario.process_packing import order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import DeviceSection, Scenario
 from p2pftl.scenario.topology_file import read_topology
-from p2pftl.synthetic.sources.thorax import Phantom
+from p2pftl.synthetic.sources.thorax import SyntheticCT
 from p2pftl.world.device_incidents import HuDrift
 from p2pftl.world.incidents import DeviceFault
 from p2pftl.world.topologies import Complete, Ring
@@ -47,14 +47,14 @@ CALM: dict[str, Any] = {
     "rounds": 4,
     "topology": {"use": "ring", "twins": 4},
     "links": {"latency": 0.1, "bandwidth": 2e6},
-    "data": {"use": "phantom", "patients": 24, "slices": 1},
-    "fit": {"steps": 1, "batch": 4, "lr": 0.05, "seconds_per_sample": 0.02},
+    "data": {"use": "synthetic_ct", "patients": 24, "slices": 1},
+    "training": {"steps": 1, "batch": 4, "lr": 0.05, "seconds_per_sample": 0.02},
 }
 
 
 @pytest.fixture
-def base(phantoms: Path) -> dict[str, Any]:
-    return {**CALM, "data": {**CALM["data"], "cache": str(phantoms)}}
+def base(synthetic_cache: Path) -> dict[str, Any]:
+    return {**CALM, "data": {**CALM["data"], "cache": str(synthetic_cache)}}
 
 
 def make_plan(folder: Path, base: dict[str, Any], **changes: Any) -> Plan:
@@ -109,7 +109,10 @@ PREDICTED: dict[str, dict[str, Any]] = {
     "asynchronous": {
         "pace": "asynchronous",
         "aggregator": "age_weighted",
-        "fit": {**CALM["fit"], "seconds_per_sample": 0.1},  # longer than a frame travels
+        "training": {
+            **CALM["training"],
+            "seconds_per_sample": 0.1,
+        },  # longer than a message travels
     },
     "scanners of two speeds": {"twins": {"ct-02": {"speed": 0.5}}},
 }
@@ -124,8 +127,8 @@ def test_a_calm_run_costs_what_the_plan_predicts(
     ran = here(file, out=tmp_path / "out")
     assert ran.code == 0
     found = ran.summary
-    assert found["frames"]["lost"] == 0
-    assert found["frames"]["sent"] == predicted["frames"]
+    assert found["messages"]["lost"] == 0
+    assert found["messages"]["sent"] == predicted["messages"]
     assert found["bytes_sent"] == pytest.approx(predicted["bytes"], rel=0.005)
     assert found["virtual_seconds"] == pytest.approx(predicted["virtual_seconds"], rel=0.1)
 
@@ -136,7 +139,11 @@ def test_without_exchange_nothing_is_sent_or_predicted(
     alone = make_plan(tmp_path, base, cloud={"use": "fedavg"}).without_exchange()
     told = alone.facts()
     assert told["exchange"] is False
-    assert (told["cloud"], told["predicted"]["frames"], told["predicted"]["bytes"]) == (None, 0, 0)
+    assert (told["cloud"], told["predicted"]["messages"], told["predicted"]["bytes"]) == (
+        None,
+        0,
+        0,
+    )
     assert CLOUD not in alone.names
 
 
@@ -182,7 +189,7 @@ def test_the_plan_command_shows_it_all(tmp_path: Path, base: dict[str, Any]) -> 
 
 
 @dataclass(frozen=True)
-class GreyPhantom(Phantom):
+class GreyPhantom(SyntheticCT):
     """A source from elsewhere whose pixels are no Hounsfield units."""
 
     def list_samples(self, scanners: Any, seed: int) -> Catalogue:
@@ -190,7 +197,7 @@ class GreyPhantom(Phantom):
 
 
 @dataclass(frozen=True)
-class StoredPhantom(Phantom):
+class StoredPhantom(SyntheticCT):
     """A source that knows images only as they were acquired."""
 
     load_anatomy = DataSource.load_anatomy  # type: ignore[assignment]
@@ -208,7 +215,7 @@ ANEW = [
 ]
 
 
-def from_another(scenario: Scenario, source: type[Phantom]) -> Scenario:
+def from_another(scenario: Scenario, source: type[SyntheticCT]) -> Scenario:
     return replace(scenario, data=replace(scenario.data, source=source()))
 
 
@@ -488,9 +495,9 @@ def test_what_a_twin_tells_of_its_studies_names_no_patient(
 @pytest.mark.parametrize(
     ("source", "asked", "shown"),
     [
-        ("phantom", None, True),
-        ("phantom", False, False),
-        ("phantom", True, True),
+        ("synthetic_ct", None, True),
+        ("synthetic_ct", False, False),
+        ("synthetic_ct", True, True),
         ("images", None, False),
         ("images", True, True),
     ],
@@ -503,7 +510,9 @@ def test_pictures_of_real_studies_need_to_be_asked_for(
     if source == "images":
         scenario = replace(scenario, data=replace(scenario.data, source=Images(path="x")))
     plan = replace(
-        plan, scenario=scenario, catalogue=replace(plan.catalogue, synthetic=source == "phantom")
+        plan,
+        scenario=scenario,
+        catalogue=replace(plan.catalogue, synthetic=source == "synthetic_ct"),
     )
     assert (plan.make_participant_factory(tmp_path).previews is not None) is shown
 
@@ -531,7 +540,7 @@ def test_a_topology_is_read_from_a_scenario_a_file_of_its_own_and_a_drawing(
 
 
 def losses(ran: Ran, twin: str) -> dict[float, float]:
-    return {event.t: event.loss for event in ran.of(events.Fitted, twin)}
+    return {event.t: event.loss for event in ran.of(events.TrainingFinished, twin)}
 
 
 @pytest.mark.parametrize(
@@ -552,8 +561,8 @@ def test_a_scanner_that_changes_brings_other_pictures_from_then_on(
     changed = [{**incident, "twin": "ct-01", "at": 0.3}]
     odd = here(write_scenario(tmp_path, base, **changes, incidents=changed), out=tmp_path / "odd")
     before, after = losses(calm, "ct-01"), losses(odd, "ct-01")
-    starts = {event.round: event.t for event in calm.of(events.FitStarted, "ct-01")}
-    rounds = {event.t: event.round for event in calm.of(events.Fitted, "ct-01")}
+    starts = {event.round: event.t for event in calm.of(events.TrainingStarted, "ct-01")}
+    rounds = {event.t: event.round for event in calm.of(events.TrainingFinished, "ct-01")}
     assert before.keys() == after.keys()
     untouched = [t for t in before if starts[rounds[t]] <= 0.3]
     touched = [t for t in before if starts[rounds[t]] > 0.3]
@@ -592,10 +601,10 @@ def test_who_joins_late_does_nothing_before_and_who_leaves_nothing_after(
     ran = here(write_scenario(tmp_path, base, rounds=6, incidents=incidents), out=tmp_path / "out")
     assert ran.code == 0
     acts = (
-        events.FitStarted,
-        events.Fitted,
-        events.FrameSent,
-        events.FrameHeard,
+        events.TrainingStarted,
+        events.TrainingFinished,
+        events.MessageSent,
+        events.MessageReceived,
         events.Merged,
         events.RoundDone,
     )
@@ -609,7 +618,7 @@ def test_who_joins_late_does_nothing_before_and_who_leaves_nothing_after(
     assert (twins["ct-03"]["state"], twins["ct-01"]["state"]) == ("left", "done")
     assert twins["ct-03"]["rounds"] < 6
     assert twins["ct-01"]["rounds"] == twins["ct-04"]["rounds"] == 6
-    assert "ct-02" in {event.sender for event in ran.of(events.FrameHeard, "ct-01")}, (
+    assert "ct-02" in {event.sender for event in ran.of(events.MessageReceived, "ct-01")}, (
         "the latecomer is heard"
     )
 
@@ -630,7 +639,7 @@ def test_nothing_crosses_a_partition_and_the_parts_meet_again(
     ran = here(write_scenario(tmp_path, base, **changes, incidents=incidents), out=tmp_path / "out")
     assert ran.code == 0
     side = {"ct-01": 0, "ct-02": 0, "ct-03": 1, "ct-04": 1}
-    crossing = [event for event in ran.of(events.FrameSent) if side[event.twin] != side[event.to]]
+    crossing = [event for event in ran.of(events.MessageSent) if side[event.twin] != side[event.to]]
     during = [event for event in crossing if cut[0] <= event.t < cut[1]]
     assert during
     assert all(event.arrives is None or event.arrives >= cut[1] for event in during)

@@ -67,13 +67,13 @@ def test_the_schema_accepts_what_load_accepts(
         ("topology", "{use: rng}"),
         ("topology", "{use: ring, twin: 3}"),
         ("aggregator", "mean"),
-        ("fit", "{lr: -1}"),
+        ("training", "{lr: -1}"),
         ("twins", "{ct-01: {vendor: X}}"),
         ("incidents", "[{kind: crash}]"),
         ("cloud", "{every: 1}"),
         ("links", "{loss: 2}"),
         ("version", "2"),
-        ("data", "{use: phantom, test: 1}"),
+        ("data", "{use: synthetic_ct, test: 1}"),
     ],
 )
 def test_the_schema_refuses_what_load_refuses(

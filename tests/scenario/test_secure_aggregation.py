@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.errors import ScenarioError
-from p2pftl.events import FrameSent, RunPlanned, SumGivenUp, SumUnmasked
+from p2pftl.events import MessageSent, RunPlanned, SecureSumAborted, SecureSumCompleted
 from p2pftl.runner.exchange_check import ExchangeCheck
-from p2pftl.scenario.checks.secure_aggregation import find_mask_conflicts
+from p2pftl.scenario.checks.secure_aggregation import find_secure_aggregation_conflicts
 from p2pftl.scenario.load import load_scenario
 from p2pftl.strategies.aggregators import WeightedMean
 from tests.runs import ROOT, finished, here, write_scenario
@@ -24,10 +24,10 @@ MASKED: dict[str, Any] = {
     "seed": 3,
     "rounds": 2,
     "topology": {"use": "complete", "twins": 4},
-    "masks": {},
+    "secure_aggregation": {},
     "aggregator": "weighted_mean",
-    "data": {"use": "phantom", "patients": 24, "slices": 1, "size": 128},
-    "fit": {"batch": 4, "steps": 1},
+    "data": {"use": "synthetic_ct", "patients": 24, "slices": 1, "size": 128},
+    "training": {"batch": 4, "steps": 1},
     "transfer": "head",
     "pace": {"use": "synchronous", "deadline": 3},
 }
@@ -43,7 +43,10 @@ MASKED: dict[str, Any] = {
         ({"cloud": {"use": "fedavg"}}, "E128.*the cloud would get every model without masks"),
         ({"cloud": {"use": "fedavg"}, "partners": "none"}, "E128.*the cloud would get"),
         ({"pace": "asynchronous"}, "E128.*use pace: synchronous"),
-        ({"topology": {"use": "ring", "twins": 12}}, "E131.*ct-01 has 2.*4 more.*masks.k: 2"),
+        (
+            {"topology": {"use": "ring", "twins": 12}},
+            "E131.*ct-01 has 2.*4 more.*secure_aggregation.k: 2",
+        ),
         ({"topology": {"use": "star", "twins": 4}}, "E131.*but ct-02 has 1, ct-03 has 1"),
         ({"partners": "one_peer_exponential"}, "E131.*ct-01 has 1"),
         ({"topology": {"use": "star", "twins": 131}}, "E131"),
@@ -64,9 +67,10 @@ def test_an_aggregator_does_not_inherit_being_linear(tmp_path: Path) -> None:
     scenario = load_scenario(
         write_scenario(tmp_path, MASKED, knowledge="prototypes", transfer="full")
     )
-    assert [path for path, *_ in find_mask_conflicts(replace(scenario, aggregator=Clipped()))] == [
-        ("aggregator",)
-    ]
+    assert [
+        path
+        for path, *_ in find_secure_aggregation_conflicts(replace(scenario, aggregator=Clipped()))
+    ] == [("aggregator",)]
 
 
 def test_the_topology_command_says_who_finds_whose_values() -> None:
@@ -81,10 +85,10 @@ def test_the_topology_command_says_who_finds_whose_values() -> None:
 
 def test_a_run_that_gives_up_nearly_all_sums_is_degraded() -> None:
     check = ExchangeCheck(lockstep=True, incidents=())
-    check(SumUnmasked(t=0, round=0, members=3))
+    check(SecureSumCompleted(t=0, round=0, members=3))
     for _ in range(9):
         assert not check.reasons
-        check(SumGivenUp(t=0, round=0, reason="unequal weights", silent=()))
+        check(SecureSumAborted(t=0, round=0, reason="unequal weights", silent=()))
     assert check.reasons[0].startswith("9 of 10 sums given up (9 unequal weights)")
 
 
@@ -95,10 +99,14 @@ def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(tmp_path: Path) 
     assert "masks 3 of 7 sums given up (3 too few neighbours)" in ran.out
     assert "3 of 7 sums given up" in ran.page
     assert "no twin can work out" in ran.page.partition("</header>")[0]
-    assert ran.summary["masks"]["given_up_by_twin"] == {"ct-01": 1, "ct-02": 1, "ct-03": 1}
-    first_round = [event.bytes for event in ran.of(FrameSent) if event.t < 0.6]
+    assert ran.summary["secure_aggregation"]["aborted_by_twin"] == {
+        "ct-01": 1,
+        "ct-02": 1,
+        "ct-03": 1,
+    }
+    first_round = [event.bytes for event in ran.of(MessageSent) if event.t < 0.6]
     predicted = ran.of(RunPlanned)[0].facts["predicted"]
-    assert predicted["frames"] == 2 * len(first_round)
+    assert predicted["messages"] == 2 * len(first_round)
     assert predicted["bytes"] == pytest.approx(2 * sum(first_round), rel=0.02)
 
 
@@ -108,7 +116,7 @@ def test_ray_gives_the_digest_of_a_local_run(tmp_path: Path) -> None:
     topology = {"use": "complete", "twins": 5}
     file = write_scenario(tmp_path, MASKED, rounds=4, topology=topology, incidents=crash)
     local = here(file, out=tmp_path / "local")
-    assert local.summary["masks"]["offers_withheld"] == 1
+    assert local.summary["secure_aggregation"]["offers_withheld"] == 1
     with TemporaryDirectory() as temporary:
         assert (
             finished(file, out=tmp_path / "ray", temporary=Path(temporary)).digest == local.digest

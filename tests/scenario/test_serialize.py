@@ -17,7 +17,7 @@ from tests.scenario.conftest import Write
 RICH = {
     "topology": "{use: clusters, hospitals: 4, clusters: 2, bridges: 2}",
     "model": "{backbone: squeezenet1_1, weights: IMAGENET1K_V1}",
-    "fit": "{optimizer: adam, lr: 1e-5, steps: 7, reset_optimizer: false}",
+    "training": "{optimizer: adam, lr: 1e-5, steps: 7, reset_optimizer: false}",
     "transfer": "{use: fedprox, mu: 0.1}",
     "aggregator": "age_weighted",
     "codec": "half",
@@ -40,7 +40,7 @@ RICH = {
     ),
     "arrivals": "{rate: 60, start: 0.25, keep: 2}",
     "evaluate": "{every: 2}",
-    "control": "true",
+    "local_baseline": "true",
     "previews": "false",
     "save_predictions": "true",
     "twins_per_actor": "auto",

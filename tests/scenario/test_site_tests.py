@@ -12,7 +12,7 @@ from tests.scenario.conftest import Write
 
 
 def test_the_leading_metric_is_measured_on_all_tests(write: Write) -> None:
-    file = write(data="{use: phantom, left_out_sites: [north]}")
+    file = write(data="{use: synthetic_ct, left_out_sites: [north]}")
     metrics = load_scenario(file).measured
     assert [metric.key for metric in metrics.headline] == [
         "accuracy",
@@ -26,11 +26,11 @@ def test_tests_that_cannot_be_are_refused(write: Write) -> None:
     with pytest.raises(ScenarioError, match=r"E128.*no such test"):
         load_scenario(write(evaluate="{lead: left_out}"))
     with pytest.raises(ScenarioError, match=r"E128.*ct-01 is a twin"):
-        load_scenario(write(data="{use: phantom, left_out_sites: [ct-01]}"))
+        load_scenario(write(data="{use: synthetic_ct, left_out_sites: [ct-01]}"))
 
 
 def test_the_plan_says_whom_the_models_are_tested_on(write: Write) -> None:
-    file = write(data="{use: phantom, patients: 400, left_out_sites: [north]}")
+    file = write(data="{use: synthetic_ct, patients: 400, left_out_sites: [north]}")
     text = format_test_sets(compile_plan(load_scenario(file)).facts()["data"])
     assert text.startswith("71 patients of all sites, 8 to 9 of each; ")
     assert text.endswith("of north, where nobody trains")

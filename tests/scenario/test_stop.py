@@ -34,7 +34,7 @@ def test_a_rule_that_cannot_work_is_refused(
 
 
 def test_without_validation_images_it_is_refused(write: Write) -> None:
-    one_patient_each = "{use: phantom, patients: 10, test: 0.2}"
+    one_patient_each = "{use: synthetic_ct, patients: 10, test: 0.2}"
     rule = "{metric: accuracy, patience: 3}"
     scenario = load_scenario(write(data=one_patient_each, stop=rule))
     with pytest.raises(DataError, match="E304 no twin has validation images"):

@@ -12,7 +12,7 @@ from p2pftl.scenario.plan import compile_plan
 from p2pftl.tasks.segmentation.policy import Segmentation
 from tests.scenario.conftest import Refusal, Write
 
-VOLUMES = {"data": "{use: phantom_volumes, patients: 40}"}
+VOLUMES = {"data": "{use: synthetic_volumes, patients: 40}"}
 SEGMENTATION = {**VOLUMES, "task": "segmentation"}
 
 
@@ -30,7 +30,7 @@ def test_a_task_reaches_the_plan(write: Write) -> None:
 
 def test_a_source_task_of_another_width_is_refused(tmp_path: Path, refusal: Refusal) -> None:
     text = "rounds: 1\ntopology: {use: ring, twins: 2}\n"
-    text += "data: {use: phantom_volumes, patients: 10}\ntask: segmentation\n"
+    text += "data: {use: synthetic_volumes, patients: 10}\ntask: segmentation\n"
     (tmp_path / "first.yaml").write_text(text)
     source = "{scenario: first.yaml}"
     error = refusal(**VOLUMES, task="{use: segmentation, width: 16}", source=source)
@@ -43,14 +43,14 @@ def test_a_source_task_of_another_width_is_refused(tmp_path: Path, refusal: Refu
         (VOLUMES, "use task: segmentation"),
         ({"task": "segmentation"}, "learns from volumes with masks"),
         ({**SEGMENTATION, "device": "{}"}, "single slices"),
-        ({**SEGMENTATION, "data": "{use: phantom_volumes, split: dirichlet}"}, "these have none"),
+        ({**SEGMENTATION, "data": "{use: synthetic_volumes, split: dirichlet}"}, "these have none"),
         ({**SEGMENTATION, "model": "{adapters: 8}"}, "for classifiers"),
         ({**SEGMENTATION, "knowledge": "prototypes"}, "prototypes shares parameters"),
         ({**SEGMENTATION, "knowledge": "{use: distil, features: 1}"}, "knowledge.features"),
         ({**SEGMENTATION, "metrics": "[calibration_error]"}, "for classifiers"),
         ({**SEGMENTATION, "compute": "{precision: bf16}"}, "for classifiers"),
         ({**SEGMENTATION, "cloud": "ifca"}, "ifca is for classifiers"),
-        ({**SEGMENTATION, "fit": "{shift: 4}"}, "random places"),
+        ({**SEGMENTATION, "training": "{shift: 4}"}, "random places"),
         ({**SEGMENTATION, "gate": "{use: gain, metric: hd95}"}, "not measured on validation"),
         ({**SEGMENTATION, "gate": "{use: gain, metric: accuracy}"}, "not measured on validation"),
     ],

@@ -258,7 +258,7 @@ def test_a_restored_twin_goes_on_to_the_same_bits(rounds: int) -> None:
 def test_a_crash_in_which_nothing_was_lost_changes_no_bit(
     aggregator: str, codec: str, tmp_path: Path
 ) -> None:
-    """In lockstep all fit at the same time: who is back before the others send has lost no frame,
+    """In lockstep all fit at the same time: who is back before the others send has lost no message,
     and they wait for it. (With top_k, both ends begin their copies of what was sent anew.)
     """
     chosen = {

@@ -44,7 +44,7 @@ PACES = pytest.mark.parametrize(
 
 
 class Watched(LocalSwarm):
-    """Asserts that nobody was told to go beyond a frame that was still to come.
+    """Asserts that nobody was told to go beyond a message that was still to come.
 
     Counts who is busy at once.
     """
@@ -105,7 +105,7 @@ class Frail(LocalSwarm):
 
 @PACES
 @pytest.mark.parametrize("shuffle", [None, 0, 1, 2])
-def test_no_frame_ever_arrives_in_its_receivers_past(
+def test_no_message_ever_arrives_in_its_receivers_past(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
     for run in (storm(pace=pace), storm(pace=pace, aggregator=PushSum(), partners=Epidemic(2))):
@@ -283,7 +283,7 @@ def test_a_scripted_crash_is_no_degradation_and_everybody_finishes(
     ] == [(name, 10) for name in run.terms.everyone]
 
 
-def test_frames_from_before_a_crash_are_refused_once_the_new_incarnation_was_heard(
+def test_messages_from_before_a_crash_are_refused_once_the_new_incarnation_was_heard(
     tmp_path: Path,
 ) -> None:
     link = Link(latency=0.05, jitter=8.0)
@@ -295,7 +295,7 @@ def test_frames_from_before_a_crash_are_refused_once_the_new_incarnation_was_hea
         incidents=[Crash("ct-02", 6.1, 0.2)],
     )
     outcome = play(run, tmp_path)
-    old = [event for event in outcome.of(facts.FrameRefused) if event.code == "E408"]
+    old = [event for event in outcome.of(facts.MessageRefused) if event.code == "E408"]
     assert old
     assert {event.sender for event in old} == {"ct-02"}
     check_history(outcome, run)
@@ -469,11 +469,11 @@ def test_the_work_per_event_does_not_grow_with_the_number_of_twins(
         }
         run, count = toy(topology, rounds=3, pace=pace, speeds=speeds), Counter[str]()
 
-        def watch(frame: Any, event: str, _: Any) -> None:
-            if event == "call" and frame.f_code.co_filename.endswith(
+        def watch(message: Any, event: str, _: Any) -> None:
+            if event == "call" and message.f_code.co_filename.endswith(
                 ("conductor.py", "horizon.py")
             ):
-                count[frame.f_code.co_name] += 1
+                count[message.f_code.co_name] += 1
 
         swarm = LocalSwarm()
         conductor = Conductor(

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from p2pftl.protocol.event_queue import Message
+from p2pftl.protocol.event_queue import Envelope
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalSwarm
@@ -77,14 +77,14 @@ def test_answers_carry_no_tensors(tmp_path: Path) -> None:
     swarm.advance("ct-01", 1.0)
     answer, *delivered = swarm.wait_for_reports()
     assert isinstance(answer, ParticipantAdvanced)
-    assert [parcel.payload for parcel in answer.step.messages] == [None, None]
+    assert [parcel.payload for parcel in answer.step.envelopes] == [None, None]
     assert {report.receiver for report in delivered if isinstance(report, MessageDelivered)} == {
         "ct-02",
         "ct-08",
     }
 
 
-def test_frames_to_somebody_gone_are_reported_lost(tmp_path: Path) -> None:
+def test_messages_to_somebody_gone_are_reported_lost(tmp_path: Path) -> None:
     swarm, run = LocalSwarm(), toy()
     swarm.start(run, [run.names], CheckpointStore(tmp_path))
     swarm.kill("ct-02")
@@ -106,4 +106,4 @@ def test_the_cloud_has_no_parameters(tmp_path: Path) -> None:
     swarm.start(run, [run.names], CheckpointStore(tmp_path))
     with pytest.raises(KeyError):
         swarm.vector(CLOUD)
-    assert Message(CLOUD, "ct-01", (1.0,), 3, b"", None).message_id == (CLOUD, 3)
+    assert Envelope(CLOUD, "ct-01", (1.0,), 3, b"", None).envelope_id == (CLOUD, 3)

@@ -79,8 +79,10 @@ def test_the_reaper_of_a_process_that_ends_normally_does_nothing(tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_the_runs_of_a_comparison_that_is_killed_end_too(tmp_path: Path, phantoms: Path) -> None:
-    data = {**STORM["data"], "cache": str(phantoms)}
+def test_the_runs_of_a_comparison_that_is_killed_end_too(
+    tmp_path: Path, synthetic_cache: Path
+) -> None:
+    data = {**STORM["data"], "cache": str(synthetic_cache)}
     file = write_scenario(tmp_path, STORM, rounds=400, data=data)
     command = [
         *COMMAND,
@@ -123,13 +125,13 @@ MOMENTS = [
 @pytest.mark.ray
 @pytest.mark.parametrize(("moment", "arguments"), MOMENTS)
 def test_nothing_is_left_of_a_run_that_is_killed(
-    moment: str, arguments: tuple[str, ...], tmp_path: Path, short: Path, phantoms: Path
+    moment: str, arguments: tuple[str, ...], tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     changes: dict[str, Any] = {
         "rounds": 400,
         "incidents": [],
         "cloud": None,
-        "data": {**STORM["data"], "cache": str(phantoms)},
+        "data": {**STORM["data"], "cache": str(synthetic_cache)},
     }
     file = write_scenario(tmp_path, STORM, **changes)
     with Watched(file, *arguments, out=tmp_path / "out", temporary=short) as run:

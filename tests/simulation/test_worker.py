@@ -14,8 +14,21 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.events import Event, FitStarted, Fitted, RoundDone, Scored, TwinDone, TwinReady
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, PendingFit
+from p2pftl.events import (
+    Event,
+    RoundDone,
+    Scored,
+    TrainingFinished,
+    TrainingStarted,
+    TwinDone,
+    TwinReady,
+)
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    PendingTraining,
+)
 from p2pftl.params import Vector
 from p2pftl.protocol.event_queue import StepResult
 from p2pftl.protocol.twin import Twin
@@ -42,23 +55,27 @@ class Foretold(Pull):
     """
 
     batch_heads: bool = True
-    ahead: dict[int, tuple[PendingFit, int]] = field(default_factory=dict, compare=False)
+    ahead: dict[int, tuple[PendingTraining, int]] = field(default_factory=dict, compare=False)
 
-    def precompute_fits(self, pending: Iterable[PendingFit]) -> set[str]:
+    def precompute_fits(self, pending: Iterable[PendingTraining]) -> set[str]:
         fits = list(pending)
         for one in fits:
             assert isinstance(one.task, Foretold)
             one.task.ahead[one.round] = one, len(fits)
         return {one.task.name for one in fits if isinstance(one.task, Foretold)}
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         one, beside = self.ahead.pop(round)
         assert one.data == data
         assert one.vector.tobytes() == vector.tobytes()
-        return FitResult(
-            super().fit(vector, round, data, optimizer_state).vector, beside, self.samples, 1, 1.0
+        return LocalTrainingResult(
+            super().train_locally(vector, round, data, optimizer_state).vector,
+            beside,
+            self.samples,
+            1,
+            1.0,
         )
 
 
@@ -73,12 +90,12 @@ def test_a_fit_is_told_of_before_it_is_computed_and_when_that_is_changes_nothing
         steps = [*crew.begin(["ct-01"])]
         while not steps[-1].done:
             steps.append(crew.advance("ct-01", 1e9))
-            assert crew.next_started_fit == ("" if steps[-1].done else "ct-01")
-            if early and crew.next_started_fit:
-                crew.fit(crew.next_started_fit)
-                assert not crew.next_started_fit
+            assert crew.next_started_training == ("" if steps[-1].done else "ct-01")
+            if early and crew.next_started_training:
+                crew.train_locally(crew.next_started_training)
+                assert not crew.next_started_training
         ends = [type(step.events[-1]) for step in steps]
-        assert ends == [TwinReady, FitStarted, FitStarted, FitStarted, TwinDone]
+        assert ends == [TwinReady, TrainingStarted, TrainingStarted, TrainingStarted, TwinDone]
         told.append(
             (
                 [event for step in steps for event in step.events],
@@ -89,7 +106,7 @@ def test_a_fit_is_told_of_before_it_is_computed_and_when_that_is_changes_nothing
     assert told[0] == told[1]
 
 
-@pytest.mark.parametrize(("members", "told"), [(2, RoundDone), (4, FitStarted)])
+@pytest.mark.parametrize(("members", "told"), [(2, RoundDone), (4, TrainingStarted)])
 def test_a_fit_is_computed_at_once_only_if_those_of_its_whole_crew_are_short(
     members: int, told: type[Event], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,7 +117,7 @@ def test_a_fit_is_computed_at_once_only_if_those_of_its_whole_crew_are_short(
     crew = Worker(
         toy(rounds=2, partners=NoPartners(), pace=Synchronous(3.0)),
         CheckpointStore(tmp_path, every=9),
-        short_fit_time=3.0,
+        short_training_time=3.0,
     )
     names = [f"ct-{number:02}" for number in range(1, members + 1)]
     crew.begin(names)
@@ -117,7 +134,7 @@ def test_every_fit_is_foreseen_as_it_is_then_asked_for(pace: Any, tmp_path: Path
         assert {name: vector.tobytes() for name, vector in found.vectors.items()} == {
             name: vector.tobytes() for name, vector in plain.vectors.items()
         }
-        assert max(one.loss for one in found.of(Fitted)) > 1
+        assert max(one.loss for one in found.of(TrainingFinished)) > 1
 
 
 def make_head_plan(folder: Path, *, batch_heads: bool) -> Plan:
@@ -147,7 +164,7 @@ def make_head_plan(folder: Path, *, batch_heads: bool) -> Plan:
             "split": "iid",
             "validation": 1e-6,
         },
-        "fit": {"batch": 8, "lr": 0.05, "epochs": 2},
+        "training": {"batch": 8, "lr": 0.05, "epochs": 2},
         "compute": {"batch_heads": batch_heads},
     }
     return compile_plan(load_scenario(write_scenario(folder, heads), []))
@@ -177,7 +194,7 @@ def test_the_first_of_many_fits_its_head_together_with_those_who_wait_if_that_is
     for name in plan.topology.names:
         swarm.advance(name, 1e-3)
         swarm.wait_for_reports()
-    swarm.worker.fit(swarm.worker.next_started_fit)
+    swarm.worker.train_locally(swarm.worker.next_started_training)
     tasks = [member.task for member in swarm.worker.members.values() if isinstance(member, Twin)]
     assert sum(
         bool(task._precomputed) for task in tasks if isinstance(task, ClassificationTask)

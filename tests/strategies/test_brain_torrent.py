@@ -95,7 +95,7 @@ def taken(outcome: Outcome) -> dict[str, dict[str, list[int]]]:
     waiting: dict[str, dict[str, int]] = defaultdict(dict)
     merged: dict[str, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
     for event in outcome.events:
-        if isinstance(event, events.FrameHeard):
+        if isinstance(event, events.MessageReceived):
             waiting[event.twin][event.sender] = max(
                 event.round, waiting[event.twin].get(event.sender, -1)
             )
@@ -133,7 +133,7 @@ def test_brain_torrent_merges_no_version_twice_and_none_older_than_one_it_has_se
     assert outcome.digest == play(run, tmp_path / "b", shuffle=2).digest
 
 
-def test_frames_do_overtake_each_other_in_that_run_so_that_another_merge_takes_old_versions(
+def test_messages_do_overtake_each_other_in_that_run_so_that_another_merge_takes_old_versions(
     tmp_path: Path,
 ) -> None:
     outcome = play(

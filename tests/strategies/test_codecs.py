@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.params import Vector
 from p2pftl.protocol.interfaces import Codec
 from p2pftl.registry import find_policy, list_policies
@@ -107,7 +107,7 @@ def test_any_other_number_of_bytes_is_refused(codec: Codec, size: int, wrong: in
     payload = codec.encode(np.ones(size, np.float32))
     if wrong == payload.nbytes:
         return
-    with pytest.raises(FrameError) as caught:
+    with pytest.raises(MessageError) as caught:
         codec.decode(memoryview(bytes(wrong)), size)
     assert caught.value.code == "E414"
 
@@ -120,7 +120,7 @@ def test_any_bytes_are_the_elements_of_a_vector_or_refused(
 ) -> None:
     try:
         part = codec.decode(memoryview(payload), size)
-    except FrameError:
+    except MessageError:
         return
     assert len(part.fill_gaps_from(np.zeros(size, np.float32))) == size
     if part.positions is not None:
@@ -182,7 +182,7 @@ def test_an_int8_scale_below_zero_is_e414_and_one_that_is_not_finite_is_told() -
     for scale, outcome in ((-1.0, None), (np.inf, False), (np.nan, False)):
         payload[:4] = np.array([scale], "<f4").view(np.uint8)
         if outcome is None:
-            with pytest.raises(FrameError, match="E414"):
+            with pytest.raises(MessageError, match="E414"):
                 Int8().decode(payload.data, 3)
         else:
             assert not np.isfinite(Int8().decode(payload.data, 3).values).any()
@@ -234,5 +234,5 @@ def test_top_k_positions_take_at_most_a_bit_an_element_and_about_a_byte_each(
 )
 def test_positions_too_many_too_few_beyond_the_model_or_cut_are_e414(positions: bytes) -> None:
     """Three of 500 elements: 63 bytes of bits, of which the last four bits are none."""
-    with pytest.raises(FrameError, match="E414"):
+    with pytest.raises(MessageError, match="E414"):
         TopK(0.005).decode(memoryview(bytes(12) + positions), 500)

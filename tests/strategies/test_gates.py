@@ -99,7 +99,7 @@ def test_an_update_is_let_in_by_what_it_alone_would_make_of_the_own_model(
         update.sender
         for update in filter_updates(trial, aggregator, SharedModel(own), updates[::-1])
     }
-    for update, entry in zip(updates, trial.ledger, strict=True):
+    for update, entry in zip(updates, trial.decisions, strict=True):
         gain = round(judge(own) - judge(aggregator.merge(SharedModel(own), [update])[0].vector), 7)
         assert (entry["sender"], entry["gain"], entry["round"]) == (update.sender, gain, 3)
         assert (
@@ -113,7 +113,7 @@ def test_without_validation_data_nothing_is_measured_and_everything_goes_in(gate
     trial = MergeTrial(gate, LOSS, lambda part: None, vector(0, 0))
     assert filter_updates(trial, WeightedMean(), SharedModel(vector(0, 0)), updates) == updates
     assert (trial.validation_passes, trial.own_score) == (1, None)
-    assert {(entry["accepted"], entry["gain"], entry["reason"]) for entry in trial.ledger} == {
+    assert {(entry["accepted"], entry["gain"], entry["reason"]) for entry in trial.decisions} == {
         (True, None, "")
     }
 
@@ -131,7 +131,7 @@ def test_a_merge_whose_loss_is_not_a_number_is_refused_and_its_gain_is_told_as_u
             [make_offered_update("ct-1", vector(1e9, 0))],
         )
         assert [update.sender for update in updates] == let_in
-        assert trial.ledger[0]["gain"] is None
+        assert trial.decisions[0]["gain"] is None
 
 
 def test_several_updates_of_one_sender_are_tried_and_go_together() -> None:
@@ -150,11 +150,11 @@ def test_several_updates_of_one_sender_are_tried_and_go_together() -> None:
         second,
         other,
     ]
-    assert [(entry["sender"], entry["round"]) for entry in trial.ledger] == [
+    assert [(entry["sender"], entry["round"]) for entry in trial.decisions] == [
         ("ct-0", 1),
         ("ct-1", 3),
     ]
-    assert trial.ledger[1]["gain"] == 0
+    assert trial.decisions[1]["gain"] == 0
 
 
 def test_nothing_is_scored_twice() -> None:
@@ -226,7 +226,7 @@ def test_collaborators_are_those_that_help_together(
     chosen = filter_updates(trial, aggregator, own, updates)
     assert {update.sender for update in chosen} == merged
     assert aggregator.merge(own, chosen)[0].vector == pytest.approx(result)
-    ledger = {entry["sender"]: entry for entry in trial.finish_ledger({})}
+    ledger = {entry["sender"]: entry for entry in trial.finish_decisions({})}
     assert ledger["ct-a"]["gain"] == pytest.approx(1.0)
     assert ledger["ct-c"]["reason"] == "no gain"
     assert ledger["ct-b"]["reason"] == ("" if budget > 1 else "not among the best 1")

@@ -27,8 +27,8 @@ every = pytest.mark.parametrize("name", NAMES)
 CLOUD = np.random.default_rng(0).standard_normal((7, 30)).astype(np.float32)
 
 
-def make_rule(name: str, liars: int = 2, **keys: Any) -> Any:
-    return find_policy("aggregator", name)(liars, **keys)
+def make_rule(name: str, attackers: int = 2, **keys: Any) -> Any:
+    return find_policy("aggregator", name)(attackers, **keys)
 
 
 def make_updates(rows: Any, weights: Sequence[float] = ()) -> list[WeightedUpdate]:
@@ -76,7 +76,7 @@ def test_the_geometric_median_is_where_the_directions_to_all_models_cancel() -> 
     assert np.linalg.norm(pull) < 1e-4
 
 
-def test_cs_plus_counts_the_largest_weights_as_the_liars() -> None:
+def test_cs_plus_counts_the_largest_weights_as_the_attackers() -> None:
     # 0.7 - 2 * 0.3 leaves the nearest neighbour to set the radius
     assert merge(make_rule("cs_plus", 1), [0, 1, 2, 3, 9], [0.1, 0.1, 0.2, 0.3])[
         0
@@ -84,7 +84,7 @@ def test_cs_plus_counts_the_largest_weights_as_the_liars() -> None:
 
 
 @pytest.mark.parametrize("name", ["trimmed_mean", "multi_krum", "cs_plus", "nna"])
-def test_without_liars_these_rules_are_the_mean(name: str) -> None:
+def test_without_attackers_these_rules_are_the_mean(name: str) -> None:
     mean = merge(WeightedMean(), CLOUD)[0]
     assert merge(make_rule(name, 0), CLOUD)[0] == pytest.approx(mean, abs=1e-6)
 
@@ -120,7 +120,10 @@ def test_two_huge_lies_of_six_move_no_further_than_honest_models(name: str, lie:
 def test_with_too_few_updates_the_own_model_stays_and_all_weights_are_zero(name: str) -> None:
     rule = make_rule(name)
     needed = {"krum": 6, "multi_krum": 6, "cs_plus": 5}.get(name, 4)
-    assert (rule.count_possible_liars(needed - 1), rule.count_possible_liars(needed)) == (1, 2)
+    assert (rule.count_possible_attackers(needed - 1), rule.count_possible_attackers(needed)) == (
+        1,
+        2,
+    )
     merged, weights = merge(rule, CLOUD[:needed])
     assert (merged.tobytes(), weights) == (CLOUD[0].tobytes(), [0.0] * (needed - 1))
     assert any(merge(rule, CLOUD[needed::-1])[1])

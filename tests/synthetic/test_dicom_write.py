@@ -26,7 +26,7 @@ from p2pftl.synthetic.dicom_write import (
     write_slice,
 )
 from p2pftl.synthetic.hardware_condition import HardwareCondition
-from p2pftl.synthetic.sources.thorax import Phantom
+from p2pftl.synthetic.sources.thorax import SyntheticCT
 
 STUDY = DicomStudy("p0007", ("study", 7), "F", 61)
 IMAGE = np.random.default_rng(0).normal(0, 300, (64, 64)).round()
@@ -121,7 +121,7 @@ def test_the_phantoms_of_simulated_scanners_are_valid_images_of_four_vendors(tmp
 @dciodvfy
 def test_the_patients_of_a_run_are_valid_images_of_four_vendors(tmp_path):
     source, scanners = (
-        Phantom(patients=4, slices=1, cache=str(tmp_path)),
+        SyntheticCT(patients=4, slices=1, cache=str(tmp_path)),
         {maker: Scanner(vendor=maker) for maker in VENDOR_PROFILES},
     )
     samples = source.list_samples(scanners, 1).samples

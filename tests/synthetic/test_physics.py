@@ -18,9 +18,9 @@ from p2pftl.synthetic.acquisition import (
     kernel_integral,
     simulate_acquisition,
 )
-from p2pftl.synthetic.anatomy.patient import PhantomPatient
+from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.synthetic.modulation import measure_water_diameter
-from p2pftl.synthetic.sources.thorax import Phantom
+from p2pftl.synthetic.sources.thorax import SyntheticCT
 from p2pftl.synthetic.study_stream import AcquiredStudy, reacquire_patient
 
 KERNELS = {"Body42": Kernel("standard", ((0.42, 0.5), (0.68, 0.1)))}
@@ -52,11 +52,11 @@ def test_water_diameter_of_an_ellipse_is_its_effective_diameter():
 
 def test_full_modulation_gives_all_sizes_the_same_noise():
     """Schindera et al., AJR 2008; 190: W100: 13.9 to 14.8 HU in these three phantoms."""
-    phantoms = [draw_water(*mm) for mm in ((220, 180), (300, 260), (380, 340))]
+    synthetic_cache = [draw_water(*mm) for mm in ((220, 180), (300, 260), (380, 340))]
     fixed = Scanner(mas=200, slice_mm=5, reference_mm=280)
-    noise = [measure_noise(water, replace(fixed, modulation=1)) for water in phantoms]
+    noise = [measure_noise(water, replace(fixed, modulation=1)) for water in synthetic_cache]
     assert max(noise) / min(noise) < 14.8 / 13.9
-    assert measure_noise(phantoms[2], fixed) > 4 * measure_noise(phantoms[0], fixed)
+    assert measure_noise(synthetic_cache[2], fixed) > 4 * measure_noise(synthetic_cache[0], fixed)
 
 
 @pytest.mark.parametrize(("strength", "doubling_mm"), [(1.0, 36), (0.5, 72)])
@@ -81,7 +81,7 @@ def scanned(tmp_path_factory):
     scanner = Scanner(
         "PHILIPS", "Body42", pitch=1.25, modulation=1, reference_mm=200, kernels=KERNELS
     )
-    source = Phantom(patients=4, slices=1, cache=str(tmp_path_factory.mktemp("cache")))
+    source = SyntheticCT(patients=4, slices=1, cache=str(tmp_path_factory.mktemp("cache")))
     shards = {"ct": Shard(source.list_samples({}, 1).samples[:1], (), ())}
     return source, source.prepare(shards, {"ct": scanner}, 1, lambda *_: None)["ct"].train, scanner
 
@@ -104,7 +104,7 @@ def tissues():
     """kV -> HU of aorta, vertebra and spinal cord of a patient with contrast agent."""
     found = {}
     for kvp in (80, 100, 120, 140):
-        patient = PhantomPatient(1, kvp=kvp)
+        patient = SyntheticPatient(1, kvp=kvp)
         build = patient.build
         hu = patient.render_slice((5.3 - build.rib_phase) / 9.5 * build.lung_mm, 1)[0]
         places = np.array([(-22, 23), (0, 0), (25, 0)]) * build.scale + (build.spine_y, 0)

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Compute, Recipe
-from p2pftl.learning.interfaces import CurrentData, FitDiverged, Task
+from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.learning.transfer import Full
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.tasks.interfaces import DataShape, TwinSetup
@@ -67,7 +67,7 @@ def build(policy: Brightness | None = None, batch: int = 8, images: int = 24) ->
 
 def test_it_learns_from_images_and_their_classes() -> None:
     task = build()
-    fitted = task.fit(task.initial_parameters(), 0, CurrentData(), None)
+    fitted = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
     assert task.score(fitted.vector, "test", CurrentData(), 0) == {"accuracy": 1}
 
 
@@ -76,7 +76,7 @@ def test_every_process_builds_the_same_network_and_fits_it_alike() -> None:
     for seed in (1, 2):
         torch.manual_seed(seed)  # what else happened in the process
         task = build()
-        results.append(task.fit(task.initial_parameters(), 0, CurrentData(), None).vector)
+        results.append(task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector)
     assert results[0].tobytes() == results[1].tobytes()
 
 
@@ -84,8 +84,8 @@ def test_models_are_scored_without_dropout_after_a_fit_that_diverged() -> None:
     task = build()
     start = task.initial_parameters()
     before = task.score(start + 1, "test", CurrentData(), 0)
-    with pytest.raises(FitDiverged):
-        task.fit(start * np.float32(np.nan), 0, CurrentData(), None)
+    with pytest.raises(TrainingDiverged):
+        task.train_locally(start * np.float32(np.nan), 0, CurrentData(), None)
     assert not any(part.training for part in task.model.module.modules())  # type: ignore[attr-defined]
     assert task.score(start + 1, "test", CurrentData(), 0) == before
 
@@ -132,7 +132,7 @@ class Normalised(Brightness):
 def test_single_images_are_normalised_with_the_running_statistics(batch: int, images: int) -> None:
     task = build(Normalised(), batch, images)
     start = task.initial_parameters()
-    fitted = task.layout.unflatten(task.fit(start, 0, CurrentData(), None).vector)
+    fitted = task.layout.unflatten(task.train_locally(start, 0, CurrentData(), None).vector)
     before = task.layout.unflatten(start)
     assert (fitted["1.running_mean"] == before["1.running_mean"]).all()
     assert (fitted["2.weight"] != before["2.weight"]).any()

@@ -28,7 +28,7 @@ SCENARIO = {
     "rounds": 2,
     "topology": {"use": "line", "twins": 2},
     "data": {"use": f"{PATIENT}:Stripes", "images": 40},
-    "fit": {"lr": 0.1, "steps": 2},
+    "training": {"lr": 0.1, "steps": 2},
     "checkpoint": {"seconds": 0},
 }
 pytestmark = pytest.mark.filterwarnings("ignore:The ``noload`` loader")  # MLflow's, of SQLAlchemy
@@ -109,7 +109,7 @@ def check_tracker(tracker: str, ran: Ran, rounds: int) -> None:
     assert curves["test/loss"][-1][1] == pytest.approx(ran.summary["mean"]["loss"])
     sent = sum(value for _, value in curves["ct-01/cost/bytes_sent"])
     assert sent == ran.summary["twins"]["ct-01"]["bytes_sent"]
-    assert [settings[key] for key in ("rounds", "fit.lr")] == [str(rounds), "0.1"]
+    assert [settings[key] for key in ("rounds", "training.lr")] == [str(rounds), "0.1"]
     for file in (*(ran.folder / "sinks").rglob("*"), *Path().glob("*.db")):
         assert not file.is_file() or PATIENT.encode() not in file.read_bytes(), file
 
@@ -212,7 +212,7 @@ def test_of_a_scenario_trackers_get_no_path_and_no_free_text(tmp_path: Path) -> 
         "data": {"use": "dicom", "path": f"/ct/{PATIENT}", "patient": 4711, "split": {"alpha": 1}},
         "model": {"use": f"{PATIENT}:Net@sha256:12", "weights": f"{PATIENT}.safetensors"},
         "task": {"note": PATIENT, "ids": [4711], "by_file": {f"{PATIENT}/1.dcm": 1}},
-        "fit": {"lr": 0.1, "optimizer": "sgd"},
+        "training": {"lr": 0.1, "optimizer": "sgd"},
     }
     write_scenario(tmp_path / "fedavg" / "seed-2", scenario)
     run = read_tracked_run(tmp_path / "fedavg" / "seed-2" / "sinks")
@@ -221,6 +221,6 @@ def test_of_a_scenario_trackers_get_no_path_and_no_free_text(tmp_path: Path) -> 
         "data.use": "dicom",
         "data.split.alpha": 1,
         "model.use": "Net",
-        "fit.lr": 0.1,
-        "fit.optimizer": "sgd",
+        "training.lr": 0.1,
+        "training.optimizer": "sgd",
     }

@@ -71,7 +71,7 @@ links = st.builds(
     st.floats(1, 100),
     seconds,
 )
-def test_no_frame_is_earlier_than_fastest_and_no_second_earlier_than_the_first(
+def test_no_message_is_earlier_than_fastest_and_no_second_earlier_than_the_first(
     link: Link, sent: float, size: int, round: int, seq: int, factor: float, at: float
 ) -> None:
     w = world(SlowLink((A, B), at, None, factor), link=link)
@@ -93,7 +93,7 @@ def test_no_frame_is_earlier_than_fastest_and_no_second_earlier_than_the_first(
     assert transit.duplicate_arrives is None or transit.duplicate_arrives > transit.arrives
 
 
-def test_draws_depend_on_their_frame_alone() -> None:
+def test_draws_depend_on_their_message_alone() -> None:
     jittery = Link(latency=1, jitter=1, duplication=0.3)
     w = world(link=jittery)
     alone = w.simulate_transmission(A, B, 5.0, 100, 3, 1)
@@ -214,7 +214,7 @@ def test_a_sender_gives_up_after_the_timeout_or_when_it_goes_down() -> None:
     assert send(world(CutLink((A, B), 10, 18), link=link), 10.0) == "cut"
 
 
-def test_a_lossy_link_delays_frames_and_loses_none() -> None:
+def test_a_lossy_link_delays_messages_and_loses_none() -> None:
     w = world(link=Link(latency=0.25, bandwidth=1e9, loss=0.2))
     delays = [send(w, 0.0, size=0, seq=seq) for seq in range(4000)]
     shares = [delays.count(0.25 + late) / 4000 for late in (0, 1, 3)]

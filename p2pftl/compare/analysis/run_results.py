@@ -14,11 +14,11 @@ from p2pftl.compare.analysis.partial_scores import PartialScores, average_twins
 from p2pftl.compare.analysis.predictions import PREDICTION_METRICS, RunPredictions, join_predictions
 from p2pftl.events import (
     Event,
-    Fitted,
     OwnPredictionsRecorded,
     PredictionsRecorded,
     RunPlanned,
     Scored,
+    TrainingFinished,
 )
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.results.history import CurvePoint, Curves, RunHistory
@@ -66,7 +66,7 @@ class TwinSelection:
     Attributes:
         names: names of the twins; empty for all twins. The pool of all studies always counts.
         exclude: whether `names` are the twins to leave out
-        honest: whether the scripted liars are among those left out
+        honest: whether the scripted attackers are among those left out
     """
 
     names: tuple[str, ...] = ()
@@ -159,7 +159,7 @@ class _EventCollector:
 
     def feed(self, event: Event) -> None:
         self.history.feed(event)
-        if isinstance(event, Fitted):
+        if isinstance(event, TrainingFinished):
             self.images_seen += event.samples
             self.steps_over_time.append((event.t, self.steps_over_time[-1][1] + event.steps))
         elif isinstance(event, PredictionsRecorded):

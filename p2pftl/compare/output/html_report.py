@@ -21,7 +21,7 @@ from p2pftl.compare.analysis.table import (
 )
 from p2pftl.compare.output import chart_data, grids, per_part_results, per_twin_tests
 from p2pftl.compare.output import charts as comparison_charts
-from p2pftl.compare.output.robustness_table import render_trust_table
+from p2pftl.compare.output.robustness_table import render_robustness_table
 from p2pftl.compare.tuning import TrialResult
 from p2pftl.metrics import Metric
 from p2pftl.report.charts import svg as charts
@@ -77,7 +77,7 @@ def render_comparison_page(results: ComparisonResults, info: ComparisonInfo) -> 
     grid = grids.render_grid_section(results, info.metric, results.metrics[info.metric].title)
     parts = [
         grid,
-        render_trust_table(results),
+        render_robustness_table(results),
         _render_site_tests(results),
         _render_metric_tables(results),
         per_part_results.render_part_section(results),
@@ -405,7 +405,7 @@ def _render_learning_curves(results: ComparisonResults, info: ComparisonInfo) ->
     ]
     text = (
         f"Mean over {results.selected_twins} after each round. The line is the mean over the seeds,"
-        " the band goes from the lowest seed to the highest. Bytes count every frame once at its"
+        " the band goes from the lowest seed to the highest. Bytes count every message once at its"
         " sender, with lost ones and those of the cloud; a variant that sends nothing is a"
         " horizontal line."
     )
@@ -415,7 +415,7 @@ def _render_learning_curves(results: ComparisonResults, info: ComparisonInfo) ->
         make_tag("p", escape_text(text), class_="hint"),
         top,
         make_tag("div", *figures, class_="grid2"),
-        render_terms("round", "optimizer step", "virtual time", "frame"),
+        render_terms("round", "optimizer step", "virtual time", "message"),
     )
 
 

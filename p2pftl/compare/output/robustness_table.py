@@ -1,4 +1,4 @@
-"""The section of a comparison on liars and privacy: what each variant faced and noticed."""
+"""The section of a comparison on attackers and privacy: what each variant faced and noticed."""
 
 from __future__ import annotations
 
@@ -13,21 +13,23 @@ from p2pftl.scenario.checks.attacks import describe_attacks
 from p2pftl.scenario.schema import Scenario
 
 
-def render_trust_table(results: ComparisonResults) -> str:
+def render_robustness_table(results: ComparisonResults) -> str:
     """Render a row for each variant; "" without attacks, suspects, masks and DP-SGD."""
     variants = [variant for variant in results.variants if results.runs_by_variant[variant.name]]
-    has_liars = any(each.scenario.attacks for each in variants) or any(
+    has_attackers = any(each.scenario.attacks for each in variants) or any(
         run.suspects for run in results.runs
     )
-    has_privacy = any(each.scenario.privacy or each.scenario.masks for each in variants)
-    if not (has_liars or has_privacy):
+    has_privacy = any(
+        each.scenario.privacy or each.scenario.secure_aggregation for each in variants
+    )
+    if not (has_attackers or has_privacy):
         return ""
     rows = []
     for variant in variants:
         runs = list(results.runs_by_variant[variant.name].values())
         cells = {
             "variant": variant.name,
-            **(_describe_liars(variant.scenario, runs) if has_liars else {}),
+            **(_describe_attackers(variant.scenario, runs) if has_attackers else {}),
             **({"privacy": _describe_privacy(variant.scenario, runs)} if has_privacy else {}),
             ">runs degraded": f"{sum(run.status == 'degraded' for run in runs)} of {len(runs)}",
         }
@@ -37,32 +39,38 @@ def render_trust_table(results: ComparisonResults) -> str:
         hint += " Epsilon is the most that one run spent; runs on the same patients add up."
     return make_tag(
         "section",
-        make_tag("h2", "Liars and privacy"),
+        make_tag("h2", "Attackers and privacy"),
         make_tag("p", hint, class_="hint"),
         make_html_table(list(cells), rows, "prose"),
-        render_terms(*["screen"] * has_liars, *["epsilon"] * has_privacy),
+        render_terms(*["update_filter"] * has_attackers, *["epsilon"] * has_privacy),
     )
 
 
-def _describe_liars(scenario: Scenario, runs: Sequence[RunResult]) -> dict[str, str]:
+def _describe_attackers(scenario: Scenario, runs: Sequence[RunResult]) -> dict[str, str]:
     """Return the cells on attack, defence and suspects, by heading."""
     facts = describe_attacks(scenario)
-    liars = set(facts.get("attacks", ()))
-    named = sum(len(run.suspects & liars) for run in runs)
-    defence = ["screen"] if scenario.screen and not scenario.masks else []
+    attackers = set(facts.get("attacks", ()))
+    named = sum(len(run.suspects & attackers) for run in runs)
+    defence = (
+        ["update_filter"] if scenario.update_filter and not scenario.secure_aggregation else []
+    )
     defence.append(get_policy_name(scenario.aggregator))
     if scenario.cloud:
         defence.append(f"cloud {get_policy_name(scenario.cloud.coordinator)}")
     return {
         "attack": "; ".join(facts.get("attack_script", ["none"])),
         "merging": ", ".join(defence),
-        ">liars suspected": f"{named} of {len(liars) * len(runs)}",
-        ">others suspected": str(sum(len(run.suspects - liars) for run in runs)),
+        ">attackers suspected": f"{named} of {len(attackers) * len(runs)}",
+        ">others suspected": str(sum(len(run.suspects - attackers) for run in runs)),
     }
 
 
 def _describe_privacy(scenario: Scenario, runs: Sequence[RunResult]) -> str:
-    words = [f"masks, sums of at least {scenario.masks.k}"] if scenario.masks else []
+    words = (
+        [f"masks, sums of at least {scenario.secure_aggregation.k}"]
+        if scenario.secure_aggregation
+        else []
+    )
     if scenario.privacy:
         words.append(f"epsilon {max(run.epsilon for run in runs):g} per {scenario.privacy.unit}")
     return "; ".join(words) or "none"

@@ -34,11 +34,11 @@ from p2pftl.rng import derive_seed, make_generator
 Bound = Annotated[float, Interval(ge=0, le=1)]
 # sources of volumes, or of images with boxes instead of a class
 REGION_SOURCES = (
-    "phantom_boxes",
+    "synthetic_boxes",
     "dicom_boxes",
     "coco_boxes",
     "labelled_volumes",
-    "phantom_volumes",
+    "synthetic_volumes",
     "volumes",
 )
 _DOMAIN_SEPARATOR = "/"  # between the name of the domain and the patient's local key

@@ -119,7 +119,7 @@ def set_head_from_statistics(
     layout: ParameterLayout,
     shrink: float,
     towards: ShrinkageTarget = "identity",
-    fit: HeadSolver = fit_linear_discriminant,
+    solve: HeadSolver = fit_linear_discriminant,
 ) -> Vector:
     """Return `model` [layout.size] with the classifier of the statistics as its last layer.
 
@@ -140,7 +140,7 @@ def set_head_from_statistics(
         return model
     try:
         with np.errstate(all="ignore"):
-            weight, bias = fit(statistics, classes, shrink, towards)
+            weight, bias = solve(statistics, classes, shrink, towards)
     except np.linalg.LinAlgError:
         return model
     if not (np.isfinite(weight).all() and np.isfinite(bias).all()):

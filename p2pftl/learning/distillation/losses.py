@@ -17,13 +17,13 @@ from p2pftl import codes
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
-from p2pftl.learning.interfaces import Batch, DistillationLoss, FitDiverged, Teacher
+from p2pftl.learning.interfaces import Batch, DistillationLoss, Teacher, TrainingDiverged
 from p2pftl.learning.metrics import iterate_logits
 from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.models import Model
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
-from p2pftl.learning.training_loop import TrainingResult, clip_gradient, fit_network
+from p2pftl.learning.training_loop import TrainingResult, clip_gradient, train_network
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
 from p2pftl.params import ParameterLayout, Vector
 
@@ -82,7 +82,7 @@ def flatten_logits(logits: Tensor) -> Tensor:
     return logits.movedim(1, -1).flatten(0, -2)
 
 
-def fit_with_teachers(
+def train_with_teachers(
     student: Student,
     teachers: Sequence[Teacher],
     knowledge: DistillationPolicy,
@@ -95,14 +95,14 @@ def fit_with_teachers(
     The optimizer state is not kept if the fit returns another model than the student's.
 
     Raises:
-        FitDiverged: E340 if the loss or the returned model is not finite
+        TrainingDiverged: E340 if the loss or the returned model is not finite
         DataError: E304 if there are no training data
     """
     distillation = knowledge.build_loss(student, teachers)
-    return fit_with_distillation(student, distillation, plan, transfer, optimizer_state)
+    return train_with_distillation(student, distillation, plan, transfer, optimizer_state)
 
 
-def fit_with_distillation(
+def train_with_distillation(
     student: Student,
     distillation: DistillationLoss,
     plan: TrainingPlan,
@@ -111,7 +111,7 @@ def fit_with_distillation(
 ) -> TrainingResult:
     """Fit the student's model with the given distillation loss, and close the loss."""
     try:
-        result = fit_network(
+        result = train_network(
             student.model,
             distillation.start,
             student.make_objective(student.model),
@@ -127,7 +127,7 @@ def fit_with_distillation(
         distillation.close()
     if not np.isfinite(vector).all():
         _, twin, round = student.key
-        raise FitDiverged(
+        raise TrainingDiverged(
             codes.TRAINING_DIVERGED,
             f"{twin}, round {round}: the peer model diverged",
             fix="lower the learning rate",

@@ -23,14 +23,14 @@ from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import Batch, FitDiverged
+from p2pftl.learning.interfaces import Batch, TrainingDiverged
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
 from p2pftl.learning.privacy.settings import GaussianMechanism
 from p2pftl.learning.training_loop import (
-    FitKey,
     FlatNetwork,
     Objective,
+    TrainingKey,
     TrainingResult,
     count_frozen_groups,
     use_own_random_state,
@@ -79,7 +79,7 @@ def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
 
 
 @dataclass
-class PrivateFit:
+class PrivateTraining:
     """One fit by DP-SGD. Norm statistics stay as they are, because no noise covers them.
 
     Attributes:
@@ -96,7 +96,7 @@ class PrivateFit:
     objective: Objective
     recipe: Recipe
     transfer: Transfer
-    key: FitKey
+    key: TrainingKey
     mechanism: GaussianMechanism
     source: NoiseSource
     _loss: float = field(default=0.0, init=False)
@@ -107,10 +107,10 @@ class PrivateFit:
     def run(
         self, start: Vector, plan: TrainingPlan, optimizer_state: FlatOptimizerState | None = None
     ) -> TrainingResult:
-        """Fit the network from `start`; the arguments are those of `fit_network`.
+        """Fit the network from `start`; the arguments are those of `train_network`.
 
         Raises:
-            FitDiverged: E340 if the parameters are not finite
+            TrainingDiverged: E340 if the parameters are not finite
             ScenarioError: E167 if the network changed values that no noise covers
         """
         network, keeps_state = self.network, not self.recipe.reset_optimizer
@@ -183,7 +183,7 @@ class PrivateFit:
             )
         if not np.isfinite(vector).all():
             problem = f"{twin}, round {round}: the weights are not finite at learning rate {rate:g}"
-            raise FitDiverged(
+            raise TrainingDiverged(
                 codes.TRAINING_DIVERGED, problem, fix=f"lower it, for example to {rate / 10:g}"
             )
 

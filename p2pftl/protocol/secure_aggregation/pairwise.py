@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.params import Ranges, Vector
 from p2pftl.protocol.interfaces import DecodedPayload
 from p2pftl.protocol.security.keys import ParticipantKeys
@@ -34,14 +34,14 @@ FRACTION_BITS = 32
 MAX_MAGNITUDE = 2.0**30
 """Largest value that can be sent: weights add up to at most 1, so no sum leaves 63 bits."""
 MAX_MEMBERS = 128
-"""Largest number of senders in one sum: their view fits into the frames of any model."""
+"""Largest number of senders in one sum: their view fits into the messages of any model."""
 NONCE_BYTES = 16
 MEMBER_FORMAT = struct.Struct(f">I{NONCE_BYTES}sd")  # place among all twins, nonce, weight
 STREAM_CHUNK = 16_384  # words: zeros, stream and values fit into the cache of a core
 
 
 @dataclass(frozen=True)
-class Masks:
+class SecureAggregation:
     """Pairwise masks: a twin gets only the weighted sum of its neighbours' models.
 
     Attributes:
@@ -62,8 +62,8 @@ class Masks:
 
 
 @dataclass(frozen=True)
-class Masked:
-    """The codec of all frames with masks: it encodes no values, and passes bytes on unread."""
+class PaddedCodec:
+    """The codec of all messages with masks: it encodes no values, and passes bytes on unread."""
 
     partial: ClassVar[bool] = False
 
@@ -112,7 +112,7 @@ class View:
 
 
 def pack_members(members: Sequence[ViewMember], everyone: Sequence[str]) -> bytes:
-    """Return the members of a view as the payload of a frame; `everyone` names all twins."""
+    """Return the members of a view as the payload of a message; `everyone` names all twins."""
     return b"".join(
         MEMBER_FORMAT.pack(everyone.index(member.name), member.nonce, member.weight)
         for member in members
@@ -123,16 +123,17 @@ def unpack_members(payload: bytes, everyone: Sequence[str]) -> tuple[ViewMember,
     """Return the members that `pack_members` encoded.
 
     Raises:
-        FrameError: E430 unless they are distinct twins, whose positive weights add up to at most 1
+        MessageError: E430 unless they are distinct twins, whose positive weights add up to at most
+            1
     """
     count, rest = divmod(len(payload), MEMBER_FORMAT.size)
     if rest or not 0 < count <= MAX_MEMBERS:
-        raise FrameError(codes.INVALID_SECURE_VIEW, "a view of an impossible length")
+        raise MessageError(codes.INVALID_SECURE_VIEW, "a view of an impossible length")
     places, nonces, weights = zip(*MEMBER_FORMAT.iter_unpack(payload), strict=True)
     if list(places) != sorted(set(places)) or places[-1] >= len(everyone):
-        raise FrameError(codes.INVALID_SECURE_VIEW, "a view with unknown or repeated twins")
+        raise MessageError(codes.INVALID_SECURE_VIEW, "a view with unknown or repeated twins")
     if not all(0 < weight <= 1 for weight in weights) or math.fsum(weights) > 1 + 1e-9:
-        raise FrameError(codes.INVALID_SECURE_VIEW, "a view with impossible weights")
+        raise MessageError(codes.INVALID_SECURE_VIEW, "a view with impossible weights")
     return tuple(map(ViewMember, (everyone[place] for place in places), nonces, weights))
 
 
@@ -149,7 +150,7 @@ def encode_fixed_point(vector: Vector, weight: float) -> Words:
     return words.view(np.uint64)
 
 
-def mask_values(vector: Vector, view: View, keys: ParticipantKeys) -> Words:
+def pad_values(vector: Vector, view: View, keys: ParticipantKeys) -> Words:
     """Return a member's weighted values in fixed point, hidden by one mask per other member.
 
     Args:

@@ -1,7 +1,7 @@
-"""Sealing: encrypts a frame so that only its receiver can read it (ChaCha20-Poly1305, RFC 8439).
+"""Sealing: encrypts a message so that only its receiver can read it (ChaCha20-Poly1305, RFC 8439).
 
-sealed head:    b"P2PS" | nonce | encrypted(payload key | length u16 | signature | head)
-sealed payload: encrypted(payload)
+encrypted head:    b"P2PS" | nonce | encrypted(payload key | length u16 | signature | head)
+encrypted payload: encrypted(payload)
 
 A payload is encrypted once for all its receivers, with a random key that is used for nothing else.
 That key and the head are encrypted for each receiver with a pairwise key and a random nonce. No
@@ -20,23 +20,23 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.protocol.security.keys import KEY_BYTES, ParticipantKeys
 from p2pftl.protocol.transport.buffer_pool import BufferPool
-from p2pftl.protocol.transport.messages import Frame
+from p2pftl.protocol.transport.messages import Message
 
 Payload = npt.NDArray[np.uint8]
 
-SEALED_MAGIC = b"P2PS"
+ENCRYPTED_MAGIC = b"P2PS"
 NONCE_BYTES = 12
 TAG_BYTES = 16
 _PAYLOAD_NONCE = bytes(NONCE_BYTES)  # each payload has a key of its own
-_SEALED_PREFIX = struct.Struct(f">{KEY_BYTES}sH")
+_ENCRYPTED_PREFIX = struct.Struct(f">{KEY_BYTES}sH")
 _BUFFERS = BufferPool(capacity=8)  # one for all twins of a process, which take turns
 
 
-class FrameSealer:
-    """Seals and opens the frames of one participant.
+class MessageCipher:
+    """Seals and opens the messages of one participant.
 
     Args:
         keys: keys of the participant
@@ -45,53 +45,56 @@ class FrameSealer:
     def __init__(self, keys: ParticipantKeys) -> None:
         self._keys = keys
         self._ciphers: dict[tuple[str, str], ChaCha20Poly1305] = {}
-        # The last payload, its key and its ciphertext. Weak, so that they do not outlive frames.
+        # The last payload, its key and its ciphertext. Weak, so that they do not outlive messages.
         self._last: tuple[weakref.ref[Payload], bytes, weakref.ref[Payload]] | None = None
 
-    def seal(self, frame: Frame, receiver: str) -> Frame:
-        """Return a signed frame encrypted for `receiver`; its payload must not change later."""
-        key, payload = self._encrypt_payload(frame.payload)
-        content = _SEALED_PREFIX.pack(key, len(frame.signature)) + frame.signature + frame.head
+    def encrypt(self, message: Message, receiver: str) -> Message:
+        """Return a signed message encrypted for `receiver`; its payload must not change later."""
+        key, payload = self._encrypt_payload(message.payload)
+        content = (
+            _ENCRYPTED_PREFIX.pack(key, len(message.signature)) + message.signature + message.head
+        )
         nonce = os.urandom(NONCE_BYTES)
         head = self._get_cipher(receiver, self._keys.name).encrypt(nonce, content, None)
-        return Frame(SEALED_MAGIC + nonce + head, payload)
+        return Message(ENCRYPTED_MAGIC + nonce + head, payload)
 
-    def open(self, frame: Frame, sender: str) -> Frame:
-        """Return the content of a frame from `sender`; one that is not sealed stays as it is.
+    def open(self, message: Message, sender: str) -> Message:
+        """Return the content of a message from `sender`; one that is not encrypted stays as it is.
 
         Raises:
-            FrameError: E411 if it was altered, or sealed by or for somebody else or in another run
+            MessageError: E411 if it was altered, or encrypted by or for somebody else or in another
+                run
         """
-        if not frame.head.startswith(SEALED_MAGIC):
-            return frame
-        rest = frame.head.removeprefix(SEALED_MAGIC)
+        if not message.head.startswith(ENCRYPTED_MAGIC):
+            return message
+        rest = message.head.removeprefix(ENCRYPTED_MAGIC)
         try:
             cipher = self._get_cipher(sender, sender)
             content = cipher.decrypt(rest[:NONCE_BYTES], rest[NONCE_BYTES:], None)
-            key, length = _SEALED_PREFIX.unpack_from(content)
-            payload = _BUFFERS.allocate(frame.payload.nbytes - TAG_BYTES)
+            key, length = _ENCRYPTED_PREFIX.unpack_from(content)
+            payload = _BUFFERS.allocate(message.payload.nbytes - TAG_BYTES)
             ChaCha20Poly1305(key).decrypt_into(
-                _PAYLOAD_NONCE, frame.payload.data, None, payload.data
+                _PAYLOAD_NONCE, message.payload.data, None, payload.data
             )
         except (InvalidTag, ValueError, struct.error):
-            raise FrameError(codes.DECRYPTION_FAILED, "its seal is broken") from None
-        signed = content[_SEALED_PREFIX.size :]
+            raise MessageError(codes.DECRYPTION_FAILED, "its seal is broken") from None
+        signed = content[_ENCRYPTED_PREFIX.size :]
         payload.flags.writeable = False
-        return Frame(signed[length:], payload, signed[:length])
+        return Message(signed[length:], payload, signed[:length])
 
     def _encrypt_payload(self, payload: Payload) -> tuple[bytes, Payload]:
         if self._last and self._last[0]() is payload and (known := self._last[2]()) is not None:
             return self._last[1], known
         key = os.urandom(KEY_BYTES)
-        sealed = _BUFFERS.allocate(payload.nbytes + TAG_BYTES)
-        ChaCha20Poly1305(key).encrypt_into(_PAYLOAD_NONCE, payload.data, None, sealed.data)
-        sealed.flags.writeable = False
-        self._last = weakref.ref(payload), key, weakref.ref(sealed)
-        return key, sealed
+        encrypted = _BUFFERS.allocate(payload.nbytes + TAG_BYTES)
+        ChaCha20Poly1305(key).encrypt_into(_PAYLOAD_NONCE, payload.data, None, encrypted.data)
+        encrypted.flags.writeable = False
+        self._last = weakref.ref(payload), key, weakref.ref(encrypted)
+        return key, encrypted
 
     def _get_cipher(self, peer: str, sender: str) -> ChaCha20Poly1305:
         """Return the cipher of the link to `peer`, in the direction in which `sender` sends."""
         if (peer, sender) not in self._ciphers:
-            key = self._keys.derive_pairwise_key(peer, f"frames of {sender}".encode())
+            key = self._keys.derive_pairwise_key(peer, f"messages of {sender}".encode())
             self._ciphers[peer, sender] = ChaCha20Poly1305(key)
         return self._ciphers[peer, sender]

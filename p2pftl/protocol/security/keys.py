@@ -1,4 +1,4 @@
-"""The keys of the participants: Ed25519 to sign frames, X25519 to agree on pairwise keys.
+"""The keys of the participants: Ed25519 to sign messages, X25519 to agree on pairwise keys.
 
 All keys come from the operating system's random numbers, never from the seed of a scenario. They
 appear in no event, report or digest.

@@ -1,6 +1,6 @@
-"""Signatures of frames (Ed25519, RFC 8032).
+"""Signatures of messages (Ed25519, RFC 8032).
 
-signature of a frame: round u64 | Ed25519 signature | witnesses (see `pack_proofs`)
+signature of a message: round u64 | Ed25519 signature | witnesses (see `pack_proofs`)
 
 What is signed is the run's nonce, the round, and the hash of head and witnesses. The head names
 sender, receiver, kind, round and incarnation, and holds the hash of the payload.
@@ -16,10 +16,10 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
-from p2pftl.protocol.security.encryption import FrameSealer
+from p2pftl.errors import MessageError
+from p2pftl.protocol.security.encryption import MessageCipher
 from p2pftl.protocol.security.keys import SIGNATURE_BYTES, ParticipantKeys
-from p2pftl.protocol.transport.messages import Frame, FrameHeader, pack_frame_header
+from p2pftl.protocol.transport.messages import Message, MessageHeader, pack_message_header
 from p2pftl.protocol.transport.round_proofs import (
     RoundProof,
     RoundProofs,
@@ -30,8 +30,8 @@ from p2pftl.protocol.transport.round_proofs import (
 _SIGNATURE = struct.Struct(f">Q{SIGNATURE_BYTES}s")
 
 
-class FrameSigner:
-    """Signs the frames of one participant, and verifies those of others.
+class MessageSigner:
+    """Signs the messages of one participant, and verifies those of others.
 
     Args:
         keys: keys of the participant
@@ -39,25 +39,25 @@ class FrameSigner:
         witnesses: number of other twins that must confirm the round that one claims
 
     Attributes:
-        sealer: encrypts and decrypts frames
+        sealer: encrypts and decrypts messages
         proofs: how far the twins have come
     """
 
     def __init__(self, keys: ParticipantKeys, twins: frozenset[str], witnesses: int = 1) -> None:
         self.keys, self.twins = keys, twins
-        self.sealer = FrameSealer(keys)
+        self.cipher = MessageCipher(keys)
         self.proofs = RoundProofs(witnesses)
 
-    def sign(self, header: FrameHeader, payload: npt.NDArray[np.uint8]) -> Frame:
-        """Return the frame with this participant's signature, whatever name the header gives."""
+    def sign(self, header: MessageHeader, payload: npt.NDArray[np.uint8]) -> Message:
+        """Return the message with this participant's signature, whatever name the header gives."""
         witnesses = pack_proofs(self.proofs.find_witnesses(self.keys.name))
-        round = max(header.round, 0)  # a simulated liar may write anything
-        return self.sign_head(pack_frame_header(header, payload), payload, round, witnesses)
+        round = max(header.round, 0)  # a simulated attacker may write anything
+        return self.sign_head(pack_message_header(header, payload), payload, round, witnesses)
 
     def sign_head(
         self, head: bytes, payload: npt.NDArray[np.uint8], round: int, witnesses: bytes
-    ) -> Frame:
-        """Return a signed frame.
+    ) -> Message:
+        """Return a signed message.
 
         Args:
             head: prefix and header
@@ -68,39 +68,39 @@ class FrameSigner:
         proof = RoundProof(self.keys.name, round, _hash_head(head, witnesses))
         signature = self.keys.sign(proof.content)
         self._add_proof(replace(proof, signature=signature))
-        return Frame(head, payload, _SIGNATURE.pack(round, signature) + witnesses)
+        return Message(head, payload, _SIGNATURE.pack(round, signature) + witnesses)
 
-    def verify(self, frame: Frame, sender: str) -> int:
-        """Check that `sender` signed the head of an opened frame; return the round it signed for.
+    def verify(self, message: Message, sender: str) -> int:
+        """Check that `sender` signed the head of an opened message; return the round it signed for.
 
         Raises:
-            FrameError: E419 if it did not, or in another run
+            MessageError: E419 if it did not, or in another run
         """
-        if len(frame.signature) < _SIGNATURE.size:
-            raise FrameError(codes.INVALID_SIGNATURE, "it is not signed")
-        round, signature = _SIGNATURE.unpack_from(frame.signature)
-        digest = _hash_head(frame.head, frame.signature[_SIGNATURE.size :])
+        if len(message.signature) < _SIGNATURE.size:
+            raise MessageError(codes.INVALID_SIGNATURE, "it is not signed")
+        round, signature = _SIGNATURE.unpack_from(message.signature)
+        digest = _hash_head(message.head, message.signature[_SIGNATURE.size :])
         proof = RoundProof(sender, round, digest, signature)
         if not self.keys.is_signed_by(sender, proof.content, signature):
-            raise FrameError(
+            raise MessageError(
                 codes.INVALID_SIGNATURE, "its signature is not that of its sender in this run"
             )
         self._add_proof(proof)
         return proof.round
 
-    def verify_witnesses(self, frame: Frame) -> None:
-        """Note the rounds of a verified frame's witnesses, if they show something new.
+    def verify_witnesses(self, message: Message) -> None:
+        """Note the rounds of a verified message's witnesses, if they show something new.
 
         Raises:
-            FrameError: E423 if one is forged or malformed
+            MessageError: E423 if one is forged or malformed
         """
-        for proof in unpack_proofs(frame.signature[_SIGNATURE.size :], self.proofs.witnesses):
+        for proof in unpack_proofs(message.signature[_SIGNATURE.size :], self.proofs.witnesses):
             if not self.proofs.is_new(proof):
                 continue
             if proof.signer not in self.twins or not self.keys.is_signed_by(
                 proof.signer, proof.content, proof.signature
             ):
-                raise FrameError(codes.INVALID_ROUND, "the proof of its round is forged")
+                raise MessageError(codes.INVALID_ROUND, "the proof of its round is forged")
             self.proofs.add(proof)
 
     def _add_proof(self, proof: RoundProof) -> None:

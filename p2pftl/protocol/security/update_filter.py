@@ -1,7 +1,7 @@
 """The screen: refuses models that honest training does not produce, before any aggregator.
 
 It is coarse on purpose. It changes no bit of a run in which it refuses nothing, so it can be the
-default; a liar that stays within its limits needs a robust aggregator. Directions are compared
+default; an attacker that stays within its limits needs a robust aggregator. Directions are compared
 and not distances, because an honest twin with many images goes further than others, but the same
 way. The limits are design values; docs/trust.md has the measured rate of false refusals.
 """
@@ -31,7 +31,7 @@ MAX_SIZE: Mapping[TensorKind, float] = {"weight": 10.0, "norm": 10.0, "statistic
 # A single model has no majority to be compared with: its limit is this much wider.
 SINGLE_MODEL_MARGIN = 100.0
 MIN_INITIAL_COSINE = 0.25
-# A partial frame has few values, chosen for their change: more must speak against them.
+# A partial message has few values, chosen for their change: more must speak against them.
 MIN_PART_COSINE, MIN_PART_SIZE = 0.5, 32
 MAX_ANGLE = math.radians(60)
 OPPOSED_ANGLE = math.radians(120)  # heads of honest twins with one class were seen at 96 degrees
@@ -39,7 +39,7 @@ MAX_ANGLE_RATIO = 3.0
 MIN_MODELS_FOR_OUTLIERS = 3
 
 
-def screen_models(
+def filter_models(
     models: Sequence[Vector],
     layout: ParameterLayout,
     ranges: Ranges,
@@ -89,12 +89,12 @@ def screen_models(
 def is_part_inverted(
     part: Vector, layout: ParameterLayout, ranges: Ranges, own: Vector, initial: Vector
 ) -> bool:
-    """Return whether the weights in a partial frame are opposed to the initial ones.
+    """Return whether the weights in a partial message are opposed to the initial ones.
 
     In the model that is merged, the receiver's own values fill the gaps and hide this.
 
     Args:
-        part: received values, NaN where the frame has none, [n]
+        part: received values, NaN where the message has none, [n]
         layout: parameter layout of the whole model
         ranges: the n shared elements
         own: the receiver's values, [n]
@@ -112,11 +112,12 @@ def is_part_inverted(
 
 
 def discount_refused(policy: Policy, refused: int) -> Policy:
-    """Return an aggregator or coordinator that expects `refused` liars fewer, if it expects any.
+    """Return an aggregator or coordinator that expects `refused` attackers fewer, if it expects
+    any.
 
     Otherwise a robust rule would leave out as many honest models as well, or lack inputs.
     """
-    discount = getattr(policy, "discount_liars", None)
+    discount = getattr(policy, "discount_attackers", None)
     return cast(Policy, discount(refused)) if refused and discount else policy
 
 

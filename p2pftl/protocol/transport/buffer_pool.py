@@ -31,7 +31,9 @@ class BufferPool:
             return np.empty(size, np.uint8)
         buffer = self._free.pop() if self._free else None
         if buffer is None or buffer.size < size:
-            buffer = np.empty(size + size // 1024, np.uint8)  # sealed payloads are a little longer
+            buffer = np.empty(
+                size + size // 1024, np.uint8
+            )  # encrypted payloads are a little longer
         # Through a memoryview, so that slices of the array keep it alive, and not just the buffer.
         array = np.frombuffer(buffer.data, np.uint8, size)
         weakref.finalize(array, self._free.append, buffer)

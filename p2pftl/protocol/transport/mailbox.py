@@ -1,4 +1,4 @@
-"""Mailbox: turns received frames into updates, each at most once, and refuses invalid ones."""
+"""Mailbox: turns received messages into updates, each at most once, and refuses invalid ones."""
 
 from __future__ import annotations
 
@@ -9,16 +9,20 @@ from typing import Any
 import numpy as np
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.params import count_elements
 from p2pftl.protocol.interfaces import DecodedPayload
-from p2pftl.protocol.transport.messages import FrameExpectation, FrameHeader, read_frame_header
+from p2pftl.protocol.transport.messages import (
+    MessageExpectation,
+    MessageHeader,
+    read_message_header,
+)
 from p2pftl.protocol.transport.value_checks import check_magnitudes, check_variances
 
 DUPLICATE_WINDOW = 4096
-"""Number of frame numbers remembered for each sender.
+"""Number of message numbers remembered for each sender.
 
-A frame older than all of them counts as a duplicate.
+A message older than all of them counts as a duplicate.
 """
 
 
@@ -27,15 +31,15 @@ EMPTY_DECODED_PAYLOAD = DecodedPayload(np.empty(0, np.float32))
 
 @dataclass(frozen=True)
 class ReceivedUpdate:
-    """An update from a decoded frame.
+    """An update from a decoded message.
 
     Attributes:
-        header: header of the frame
+        header: header of the message
         payload: received values for the elements of `header.ranges`
         arrived_at: virtual seconds
     """
 
-    header: FrameHeader
+    header: MessageHeader
     payload: DecodedPayload
     arrived_at: float
 
@@ -46,8 +50,8 @@ class ReceivedUpdate:
 
 
 @dataclass
-class SeenFrames:
-    """Numbers of the accepted frames of one sender: all up to `floor`, and those in `numbers`."""
+class SeenMessages:
+    """Numbers of the accepted messages of one sender: all up to `floor`, and those in `numbers`."""
 
     floor: int = -1
     numbers: set[int] = field(default_factory=set)
@@ -65,18 +69,18 @@ class SeenFrames:
 
 @dataclass
 class Mailbox:
-    """Accepts frames for one participant and keeps the updates until they are merged.
+    """Accepts messages for one participant and keeps the updates until they are merged.
 
     Attributes:
         expectation: what the participant accepts
         incarnations: highest known incarnation of each sender
-        seen: frames accepted from that incarnation
+        seen: messages accepted from that incarnation
         waiting: updates that are not merged yet
     """
 
-    expectation: FrameExpectation
+    expectation: MessageExpectation
     incarnations: dict[str, int] = field(default_factory=dict)
-    seen: dict[str, SeenFrames] = field(default_factory=dict)
+    seen: dict[str, SeenMessages] = field(default_factory=dict)
     waiting: list[ReceivedUpdate] = field(default_factory=list)
 
     def accept(
@@ -87,29 +91,29 @@ class Mailbox:
         payload_hash: bytes | None = None,
         signer: str | None = None,
     ) -> ReceivedUpdate:
-        """Return the update in a frame, and remember the frame if it is valid.
+        """Return the update in a message, and remember the message if it is valid.
 
         Args:
-            head: prefix and header of the frame
+            head: prefix and header of the message
             payload: payload bytes
             arrived_at: virtual seconds
             payload_hash: SHA-256 of the payload if this process has computed it already
-            signer: participant whose signature the frame has, None if that was not checked
+            signer: participant whose signature the message has, None if that was not checked
 
         Raises:
-            FrameError: see `read_frame_header`; also E407 duplicate, E408 old incarnation, E414
+            MessageError: see `read_message_header`; also E407 duplicate, E408 old incarnation, E414
                 payload does not fit the codec, E415 value not finite, E416 huge value, E424
                 negative variance
         """
-        header = read_frame_header(head, payload, self.expectation, payload_hash, signer)
+        header = read_message_header(head, payload, self.expectation, payload_hash, signer)
         known = self.incarnations.get(header.sender, 0)
         if header.incarnation < known:
-            raise FrameError(codes.OLD_INCARNATION, "from before the sender was revived")
-        seen = SeenFrames()
+            raise MessageError(codes.OLD_INCARNATION, "from before the sender was revived")
+        seen = SeenMessages()
         if header.incarnation == known:
             seen = self.seen.get(header.sender, seen)
         if header.seq in seen:
-            raise FrameError(codes.DUPLICATE_MESSAGE, "duplicate")
+            raise MessageError(codes.DUPLICATE_MESSAGE, "duplicate")
         if header.withheld:
             decoded = EMPTY_DECODED_PAYLOAD
         else:
@@ -126,7 +130,8 @@ class Mailbox:
         """Check that no update of the same sender, incarnation and round is waiting.
 
         Raises:
-            FrameError: E418 if one is; that one then counts as withheld, since either may be false
+            MessageError: E418 if one is; that one then counts as withheld, since either may be
+                false
         """
         key = update.sort_key[:3]
         for position, first in enumerate(self.waiting):
@@ -135,7 +140,7 @@ class Mailbox:
                 self.waiting[position] = replace(
                     first, header=header, payload=EMPTY_DECODED_PAYLOAD
                 )
-                raise FrameError(codes.SECOND_UPDATE, "a second update for the same round")
+                raise MessageError(codes.SECOND_UPDATE, "a second update for the same round")
 
     def store(self, update: ReceivedUpdate, *, keep_older: bool) -> None:
         """Keep `update` until it is merged.

@@ -1,4 +1,4 @@
-"""Frames: the messages that travel over a link.
+"""Messages: the messages that travel over a link.
 
 b"P2PF" | version u8 | header length u16 | payload length u64 | header | payload
 
@@ -6,7 +6,7 @@ The header is msgpack with a closed set of keys; the payload is the encoded tens
 pickle and no class name in it. `signing` adds the sender's signature, `sealing` encrypts it all.
 
 Everything is checked before it is used: sizes before reading, the header's keys before its values,
-the hash before the numbers, the numbers before the merge. A frame that fails raises FrameError.
+the hash before the numbers, the numbers before the merge. A message that fails raises MessageError.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.params import ParameterLayout, Ranges, count_elements
 from p2pftl.protocol.interfaces import FINGERPRINT_LENGTH, LIFECYCLES, Codec, DeviceStatus
 
-FRAME_MAGIC = b"P2PF"
-FRAME_VERSION = 2
-FRAME_PREFIX = struct.Struct(">4sBHQ")
+MESSAGE_MAGIC = b"P2PF"
+MESSAGE_VERSION = 2
+MESSAGE_PREFIX = struct.Struct(">4sBHQ")
 MAX_HEADER_BYTES = 4096
-MASK_KINDS = ("roll_call", "present", "view", "masked")  # see protocol/secure_twin.py
-FRAME_KINDS = ("update", "upload", "answer", *MASK_KINDS)
+SECURE_KINDS = ("roll_call", "present", "view", "padded")  # see protocol/secure_twin.py
+MESSAGE_KINDS = ("update", "upload", "answer", *SECURE_KINDS)
 MAX_FINGERPRINT_VALUE = 1e6
 """Upper limit for the magnitude of each number of a fingerprint; NaN fails the comparison too."""
 MAX_HEADER_NUMBER = 1e12
@@ -40,7 +40,7 @@ MAX_HEADER_NUMBER = 1e12
 not overflow.
 """
 HEADER_INTEGER_RANGES: Mapping[str, range] = {
-    "incarnation": range(2**23),  # with `seq` it makes a frame number of 63 bits
+    "incarnation": range(2**23),  # with `seq` it makes a message number of 63 bits
     "seq": range(2**40),
     "reply_to": range(-1, 2**63),
     "round": range(2**31),
@@ -74,19 +74,19 @@ DISHONEST_CODES = frozenset(
 )
 """Refusals that an honest sender never causes, however bad its link: it signed what was refused.
 
-Not among them: frames that are damaged or misdirected on their way (E401, E405, E406, E410, E411,
+Not among them: messages that are damaged or misdirected on their way (E401, E405, E406, E410, E411,
 E419), repeated or late (E407 to E409), or hold the huge values of a diverged model (E416).
 """
 
 
 @dataclass(frozen=True)
-class Frame:
-    """The bytes of a frame.
+class Message:
+    """The bytes of a message.
 
     Attributes:
         head: prefix and header
         payload: encoded values
-        signature: see `signing`; empty in a sealed frame, whose head contains it
+        signature: see `signing`; empty in a encrypted message, whose head contains it
     """
 
     head: bytes
@@ -95,8 +95,8 @@ class Frame:
 
 
 @dataclass(frozen=True)
-class FrameHeader:
-    """Header of a frame.
+class MessageHeader:
+    """Header of a message.
 
     Attributes:
         run: id of the run
@@ -106,7 +106,7 @@ class FrameHeader:
         incarnation: 1, and one more for each revival of the sender
         receiver: name of the participant it is for
         round: round of the sender
-        seq: number of the frame, counted by the sender from its incarnation on
+        seq: number of the message, counted by the sender from its incarnation on
         codec: class name of the codec
         layout: `ParameterLayout.digest` of the model
         ranges: element ranges of the flat parameter vector that are sent
@@ -114,7 +114,7 @@ class FrameHeader:
         age: see `SharedModel`
         mass: see `SharedModel`
         degree: number of partners of the sender in this round
-        closes: virtual time until which the sender waits for this round's frames
+        closes: virtual time until which the sender waits for this round's messages
         last_merged: last round in which the sender merged an update of the receiver, else -1; in an
             answer, the lower median of the rounds that the cloud's twins are in
         sent_at: virtual seconds
@@ -166,19 +166,19 @@ _HEADER_TYPES: Mapping[str, type] = {
         "Ranges": tuple,
         "DeviceStatus": tuple,
     }[str(key.type)]
-    for key in fields(FrameHeader)
+    for key in fields(MessageHeader)
 }
 
 
 @dataclass(frozen=True)
-class FrameExpectation:
+class MessageExpectation:
     """What a receiver accepts.
 
     Attributes:
         run: id of the run
         me: name of the receiver
         peers: names of the participants that may send to it; `me` may be among them
-        codecs: codec for each kind of frame
+        codecs: codec for each kind of message
         layout: parameter layout of the model
     """
 
@@ -189,17 +189,17 @@ class FrameExpectation:
     layout: ParameterLayout
 
 
-def pack_frame_header(header: FrameHeader, payload: npt.NDArray[np.uint8]) -> bytes:
+def pack_message_header(header: MessageHeader, payload: npt.NDArray[np.uint8]) -> bytes:
     """Return prefix and header for `payload`, whose hash must be `header.sha256`."""
     body: bytes = msgpack.packb(header_to_dict(header), use_bin_type=True)
     if len(body) > MAX_HEADER_BYTES:
-        raise FrameError(
+        raise MessageError(
             codes.MESSAGE_TOO_LARGE, f"header of {len(body)} bytes, at most {MAX_HEADER_BYTES}"
         )
-    return FRAME_PREFIX.pack(FRAME_MAGIC, FRAME_VERSION, len(body), payload.nbytes) + body
+    return MESSAGE_PREFIX.pack(MESSAGE_MAGIC, MESSAGE_VERSION, len(body), payload.nbytes) + body
 
 
-def header_to_dict(header: FrameHeader) -> dict[str, Any]:
+def header_to_dict(header: MessageHeader) -> dict[str, Any]:
     """Return the header as a dict of the values that are sent."""
     return {name: getattr(header, name) for name in _HEADER_TYPES} | {
         "device_status": astuple(header.device_status)
@@ -211,64 +211,68 @@ def hash_payload(payload: npt.NDArray[np.uint8]) -> bytes:
     return hashlib.sha256(payload.data).digest()
 
 
-def read_frame_header(
+def read_message_header(
     head: bytes,
     payload: memoryview,
-    expectation: FrameExpectation,
+    expectation: MessageExpectation,
     payload_hash: bytes | None = None,
     signer: str | None = None,
-) -> FrameHeader:
-    """Return the checked header of a frame addressed to `expectation.me`.
+) -> MessageHeader:
+    """Return the checked header of a message addressed to `expectation.me`.
 
     Args:
         head: prefix and header
         payload: payload bytes
         expectation: what the receiver accepts
         payload_hash: SHA-256 of the payload if this process has computed it already
-        signer: participant whose signature the frame has, None if that was not checked
+        signer: participant whose signature the message has, None if that was not checked
 
     Raises:
-        FrameError: E401 too short, E402 not a frame, E403 other version, E404 too long, E405
+        MessageError: E401 too short, E402 not a message, E403 other version, E404 too long, E405
             unknown sender, E406 wrong hash, E410 other run or receiver, E412 invalid header, E413
             tensors do not fit the model, E414 other codec, E417 impossible number of samples,
             E420 the name of another than its signer
     """
-    header = _parse_frame(head, payload, 8 * expectation.layout.size + MAX_HEADER_BYTES)
+    header = _parse_message(head, payload, 8 * expectation.layout.size + MAX_HEADER_BYTES)
     if signer is not None and header.sender != signer:
         # only a known name is repeated: the header's text must not reach logs and terminals
         name = header.sender if header.sender in expectation.peers else "no participant"
-        raise FrameError(codes.IMPERSONATION, f"{signer} signed it, but used the name of {name}")
+        raise MessageError(codes.IMPERSONATION, f"{signer} signed it, but used the name of {name}")
     if header.run != expectation.run or header.receiver != expectation.me:
-        raise FrameError(codes.WRONG_RECIPIENT, "addressed to another run or receiver")
+        raise MessageError(codes.WRONG_RECIPIENT, "addressed to another run or receiver")
     if header.sender == expectation.me or header.sender not in expectation.peers:
-        raise FrameError(codes.UNKNOWN_SENDER, "sender is not a peer")
+        raise MessageError(codes.UNKNOWN_SENDER, "sender is not a peer")
     if header.kind not in expectation.codecs:
-        raise FrameError(codes.INVALID_MESSAGE_HEADER, "a kind of frame that this run does not use")
+        raise MessageError(
+            codes.INVALID_MESSAGE_HEADER, "a kind of message that this run does not use"
+        )
     if header.codec != type(expectation.codecs[header.kind]).__name__:
-        raise FrameError(codes.INVALID_PAYLOAD, "another codec")
+        raise MessageError(codes.INVALID_PAYLOAD, "another codec")
     if header.layout != expectation.layout.digest:
-        raise FrameError(codes.MODEL_MISMATCH, "tensors of another model")
+        raise MessageError(codes.MODEL_MISMATCH, "tensors of another model")
     is_empty = header.device_status.quality == 0 and payload.nbytes == 0
     if not (header.withheld and header.kind != "answer" and is_empty):
         _check_ranges(header.ranges, expectation.layout.size)
     if (payload_hash or hashlib.sha256(payload).digest()) != header.sha256:
-        raise FrameError(codes.HASH_MISMATCH, "payload does not match its hash")
+        raise MessageError(codes.HASH_MISMATCH, "payload does not match its hash")
     return header
 
 
-def _parse_frame(head: bytes, payload: memoryview, payload_cap: int) -> FrameHeader:
-    if len(head) < FRAME_PREFIX.size:
-        raise FrameError(codes.LENGTH_MISMATCH, f"{len(head)} bytes, at least {FRAME_PREFIX.size}")
-    magic, version, header_length, payload_length = FRAME_PREFIX.unpack_from(head)
-    if magic != FRAME_MAGIC:
-        raise FrameError(codes.NOT_A_MESSAGE, "not a frame")
-    if version != FRAME_VERSION:
-        raise FrameError(codes.PROTOCOL_VERSION, f"version {version}, this is {FRAME_VERSION}")
+def _parse_message(head: bytes, payload: memoryview, payload_cap: int) -> MessageHeader:
+    if len(head) < MESSAGE_PREFIX.size:
+        raise MessageError(
+            codes.LENGTH_MISMATCH, f"{len(head)} bytes, at least {MESSAGE_PREFIX.size}"
+        )
+    magic, version, header_length, payload_length = MESSAGE_PREFIX.unpack_from(head)
+    if magic != MESSAGE_MAGIC:
+        raise MessageError(codes.NOT_A_MESSAGE, "not a message")
+    if version != MESSAGE_VERSION:
+        raise MessageError(codes.PROTOCOL_VERSION, f"version {version}, this is {MESSAGE_VERSION}")
     if header_length > MAX_HEADER_BYTES or payload_length > payload_cap:
-        raise FrameError(codes.MESSAGE_TOO_LARGE, "longer than this model's frames can be")
-    if len(head) != FRAME_PREFIX.size + header_length or payload.nbytes != payload_length:
-        raise FrameError(codes.LENGTH_MISMATCH, "shorter or longer than it says")
-    return _build_frame_header(_unpack_header(head[FRAME_PREFIX.size :]))
+        raise MessageError(codes.MESSAGE_TOO_LARGE, "longer than this model's messages can be")
+    if len(head) != MESSAGE_PREFIX.size + header_length or payload.nbytes != payload_length:
+        raise MessageError(codes.LENGTH_MISMATCH, "shorter or longer than it says")
+    return _build_message_header(_unpack_header(head[MESSAGE_PREFIX.size :]))
 
 
 def _unpack_header(body: bytes) -> Mapping[str, Any]:
@@ -285,39 +289,39 @@ def _unpack_header(body: bytes) -> Mapping[str, Any]:
             max_map_len=32,
             max_ext_len=0,
         )
-    except FrameError:
+    except MessageError:
         raise
     except Exception as error:
-        raise FrameError(codes.INVALID_MESSAGE_HEADER, "header is not valid msgpack") from error
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "header is not valid msgpack") from error
     if not isinstance(content, dict):
-        raise FrameError(codes.INVALID_MESSAGE_HEADER, "header is not a map")
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "header is not a map")
     return content
 
 
 def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     content = dict(pairs)
     if len(content) != len(pairs):
-        raise FrameError(codes.INVALID_MESSAGE_HEADER, "duplicate key in the header")
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "duplicate key in the header")
     return content
 
 
-def _build_frame_header(content: Mapping[str, Any]) -> FrameHeader:
+def _build_message_header(content: Mapping[str, Any]) -> MessageHeader:
     if content.keys() != _HEADER_TYPES.keys():
-        raise FrameError(codes.INVALID_MESSAGE_HEADER, "unknown or missing key in the header")
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "unknown or missing key in the header")
     for name, kind in _HEADER_TYPES.items():
         value = content[name]
         if type(value) is not kind or (kind is float and not _is_plausible_number(name, value)):
-            raise FrameError(
+            raise MessageError(
                 codes.INVALID_MESSAGE_HEADER, f"header key {name} has an impossible value"
             )
     device_status = _parse_device_status(content["device_status"])
-    header = FrameHeader(**{**content, "device_status": device_status})
-    if header.kind not in FRAME_KINDS or not all(
+    header = MessageHeader(**{**content, "device_status": device_status})
+    if header.kind not in MESSAGE_KINDS or not all(
         content[name] in allowed for name, allowed in HEADER_INTEGER_RANGES.items()
     ):
-        raise FrameError(codes.INVALID_MESSAGE_HEADER, "impossible value in the header")
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "impossible value in the header")
     if not 1 <= header.samples <= 10**9:
-        raise FrameError(codes.INVALID_SAMPLE_COUNT, "impossible number of samples")
+        raise MessageError(codes.INVALID_SAMPLE_COUNT, "impossible number of samples")
     return header
 
 
@@ -327,7 +331,7 @@ def _parse_device_status(values: tuple[Any, ...]) -> DeviceStatus:
     So a sender has no room for serial numbers, dates, counts or free text.
     """
     if len(values) != 4:
-        raise FrameError(
+        raise MessageError(
             codes.INVALID_MESSAGE_HEADER, "header key device_status has an impossible value"
         )
     fingerprint, quality, lifecycle, kernel_group = values
@@ -346,7 +350,7 @@ def _parse_device_status(values: tuple[Any, ...]) -> DeviceStatus:
         and kernel_group.islower()
     )
     if not (valid_fingerprint and valid_quality and valid_lifecycle and valid_kernel_group):
-        raise FrameError(
+        raise MessageError(
             codes.INVALID_MESSAGE_HEADER, "header key device_status has an impossible value"
         )
     return DeviceStatus(fingerprint, quality, lifecycle, kernel_group)
@@ -362,10 +366,10 @@ def _check_ranges(ranges: Ranges, size: int) -> None:
         if not (
             isinstance(pair, tuple) and len(pair) == 2 and all(type(edge) is int for edge in pair)
         ):
-            raise FrameError(codes.MODEL_MISMATCH, "tensor ranges are malformed")
+            raise MessageError(codes.MODEL_MISMATCH, "tensor ranges are malformed")
         start, stop = pair
         if not previous_stop <= start < stop <= size:
-            raise FrameError(codes.MODEL_MISMATCH, "tensor ranges overlap or leave the model")
+            raise MessageError(codes.MODEL_MISMATCH, "tensor ranges overlap or leave the model")
         previous_stop = stop
     if count_elements(ranges) == 0:
-        raise FrameError(codes.MODEL_MISMATCH, "no tensors")
+        raise MessageError(codes.MODEL_MISMATCH, "no tensors")

@@ -1,7 +1,8 @@
-"""Proofs that a twin has reached a round, so that a few liars cannot make others skip rounds.
+"""Proofs that a twin has reached a round, so that a few attackers cannot make others skip rounds.
 
 In lockstep a twin that fell behind joins the round of its peers. A header alone cannot justify
-that, because its sender may lie. So each frame brings the signatures of other twins, its witnesses.
+that, because its sender may lie. So each message brings the signatures of other twins, its
+witnesses.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 
 _PROOF = struct.Struct(">Q32s64s")
 _LENGTH_BYTES = 2
@@ -19,12 +20,12 @@ _LENGTH_BYTES = 2
 
 @dataclass(frozen=True)
 class RoundProof:
-    """The signature of a frame, in a form that others can check without seeing the frame.
+    """The signature of a message, in a form that others can check without seeing the message.
 
     Attributes:
-        signer: name of the participant that signed the frame
+        signer: name of the participant that signed the message
         round: its round
-        digest: SHA-256 of the frame's header and witnesses
+        digest: SHA-256 of the message's header and witnesses
         signature: Ed25519 signature of `content`
     """
 
@@ -36,7 +37,7 @@ class RoundProof:
     @property
     def content(self) -> bytes:
         """The bytes that are signed."""
-        return b"p2pftl frame" + self.round.to_bytes(8, "big") + self.digest
+        return b"p2pftl message" + self.round.to_bytes(8, "big") + self.digest
 
     def to_bytes(self) -> bytes:
         """Return the proof as it is sent and saved."""
@@ -47,15 +48,15 @@ class RoundProof:
         """Return the proof that `to_bytes` packed; its signature is not checked.
 
         Raises:
-            FrameError: E423 if it is too short
+            MessageError: E423 if it is too short
         """
         if len(packed) <= _PROOF.size:
-            raise FrameError(codes.INVALID_ROUND, "the proof of its round is malformed")
+            raise MessageError(codes.INVALID_ROUND, "the proof of its round is malformed")
         return cls(packed[_PROOF.size :].decode(errors="replace"), *_PROOF.unpack_from(packed))
 
 
 def pack_proofs(proofs: Iterable[RoundProof]) -> bytes:
-    """Return proofs as a frame carries them: each after its length."""
+    """Return proofs as a message carries them: each after its length."""
     parts = (proof.to_bytes() for proof in proofs)
     return b"".join(len(part).to_bytes(_LENGTH_BYTES, "big") + part for part in parts)
 
@@ -64,13 +65,13 @@ def unpack_proofs(packed: bytes, most: int) -> list[RoundProof]:
     """Return the proofs that `pack_proofs` packed; their signatures are not checked.
 
     Raises:
-        FrameError: E423 if they are malformed, or more than `most`
+        MessageError: E423 if they are malformed, or more than `most`
     """
     proofs: list[RoundProof] = []
     while packed:
         end = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES], "big")
         if end > len(packed) or len(proofs) == most:
-            raise FrameError(codes.INVALID_ROUND, "the proof of its round is malformed")
+            raise MessageError(codes.INVALID_ROUND, "the proof of its round is malformed")
         proofs.append(RoundProof.from_bytes(packed[_LENGTH_BYTES:end]))
         packed = packed[end:]
     return proofs

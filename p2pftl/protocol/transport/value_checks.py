@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.params import ParameterLayout, Ranges, Vector, gather_ranges
 from p2pftl.protocol.interfaces import DecodedPayload
 
@@ -21,34 +21,34 @@ def check_magnitudes(vector: Vector) -> None:
     """Check that all values are finite and not huge.
 
     Raises:
-        FrameError: E415 not finite, E416 beyond MAX_VALUE
+        MessageError: E415 not finite, E416 beyond MAX_VALUE
     """
     for start in range(0, len(vector), CHECK_CHUNK):
         chunk = vector[start : start + CHECK_CHUNK]
         if not (chunk.min() >= -MAX_VALUE and chunk.max() <= MAX_VALUE):  # NaN fails, too
             if not np.isfinite(vector).all():
-                raise FrameError(codes.NON_FINITE_VALUES, "not a finite number among the values")
-            raise FrameError(codes.VALUES_TOO_LARGE, f"a value beyond {MAX_VALUE:g}")
+                raise MessageError(codes.NON_FINITE_VALUES, "not a finite number among the values")
+            raise MessageError(codes.VALUES_TOO_LARGE, f"a value beyond {MAX_VALUE:g}")
 
 
 def check_variances(payload: DecodedPayload, layout: ParameterLayout, ranges: Ranges) -> None:
     """Check the running variances among the values of the elements `ranges`.
 
     Raises:
-        FrameError: E424 if one is below zero
+        MessageError: E424 if one is below zero
     """
     where = _find_variances(layout, ranges)
     if len(where) and payload.positions is not None:
         where = np.flatnonzero(np.isin(payload.positions, where))
     if len(where) and len(payload.values) and payload.values[where].min() < 0:
-        raise FrameError(codes.NEGATIVE_VARIANCE, "a running variance below zero")
+        raise MessageError(codes.NEGATIVE_VARIANCE, "a running variance below zero")
 
 
 def clip_variances(vector: Vector, layout: ParameterLayout, ranges: Ranges) -> Vector:
     """Return the values of the elements `ranges` with 0 for running variances below zero.
 
     A merge that adds differences (CHOCO-SGD, clustered FL) can give such values. They would turn
-    the model's answers into NaN, and its twin into a liar in the eyes of others.
+    the model's answers into NaN, and its twin into an attacker in the eyes of others.
     """
     where = _find_variances(layout, ranges)
     negative = where[vector[where] < 0]

@@ -62,7 +62,7 @@ def draw_topology_traffic(history: RunHistory, width: float = 520, height: float
         score = scores.get(name)
         fill = _map_cividis_colour(colour_scale(score)) if score is not None else "none"
         class_ = None if crowded else "twin"
-        class_ = "liar" if name in history.last_state.liars else class_
+        class_ = "attacker" if name in history.last_state.attackers else class_
         dot = make_tag("circle", cx=x, cy=y, r=radius, fill=fill, class_=class_)
         sent = format_bytes(history.traffic[name].bytes)
         tooltip = make_tooltip(f"{name}: {score_name} {format_metric(score)}, {sent} sent")
@@ -123,17 +123,17 @@ def select_timeline_rows(history: RunHistory, spans: Sequence[IncidentSpan]) -> 
 
 def get_presence(history: RunHistory, name: str) -> tuple[float, float]:
     """Return from when to when a participant took part, virtual seconds."""
-    fits = history.fit_times.get(name, [])
+    fits = history.training_times.get(name, [])
     return fits[0][0] if fits else 0.0, history.end_times.get(name, history.end_time)
 
 
-def list_fits(
+def list_trainings(
     history: RunHistory, name: str, spans: Sequence[IncidentSpan]
 ) -> list[tuple[float, float]]:
     """Return start and end of a twin's local fits; an outage or a crash ends a fit early."""
     outages = [span for span in spans if name in span.twins and span.kind in ("outage", "crash")]
     fits = []
-    for start, planned_end in history.fit_times.get(name, []):
+    for start, planned_end in history.training_times.get(name, []):
         interruptions = [span.start for span in outages if start <= span.start < planned_end]
         end = min([planned_end, *interruptions])
         if end > start:
@@ -332,8 +332,8 @@ def _draw_timeline_row(
     presence = make_rect(x(start), y, _compute_bar_width(x, start, end), height, "up", text)
     parts = [make_label(x.pixel_start - 8, y + height - 3, name, "name", "end"), presence]
     parts += [
-        make_rect(x(fit[0]), y, _compute_bar_width(x, *fit), height, "fit")
-        for fit in list_fits(history, name, spans)
+        make_rect(x(training[0]), y, _compute_bar_width(x, *training), height, "fit")
+        for training in list_trainings(history, name, spans)
     ]
     ticks = "".join(
         f"M{format_coordinate(x(tick))} {format_coordinate(y)}v{format_coordinate(height)}"

@@ -338,14 +338,14 @@ def _label_curve_ends(plot: Plot, y: Scale, x: float) -> str:
     main_y = y(last)
     parts = [make_label(x, main_y + 4, plot.format_value(last), "end")]
     if plot.control_bands:
-        control_last = plot.control_bands[-1].mean
-        control_y = y(control_last)
+        baseline_last = plot.control_bands[-1].mean
+        control_y = y(baseline_last)
         if abs(control_y - main_y) < 32:
             fits_below = main_y + 32 <= y.pixel_start - 8
             fits_above = main_y - 32 >= y.pixel_end
             below = fits_below and (control_y >= main_y or not fits_above)
             control_y = main_y + (32 if below else -32)
-        parts.append(make_label(x, control_y + 4, plot.format_value(control_last), "end-other"))
+        parts.append(make_label(x, control_y + 4, plot.format_value(baseline_last), "end-other"))
         parts.append(make_label(x, control_y + 17, "no exchange", "end-name"))
     return "".join(parts)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pftl.report.charts import run_diagrams
 from p2pftl.report.charts.svg import MAX_TWIN_CURVES
-from p2pftl.report.figures.curves import CurveChart, TrustChart
+from p2pftl.report.figures.curves import CurveChart, RecoveryChart
 from p2pftl.report.figures.devices import list_scanner_charts
 from p2pftl.report.figures.figure import Charts, Figure, collect_figures
 from p2pftl.report.figures.pairs import CONFUSION_LABELS, MatrixChart, NetworkChart
@@ -62,17 +62,21 @@ def list_figures(run: Path) -> dict[str, Figure]:
 
 
 def _list_curves(report: ReportData) -> Charts:
-    history, control, lead = report.history, report.control or RunHistory(), report.metrics.leading
+    history, local_baseline, lead = (
+        report.history,
+        report.local_baseline or RunHistory(),
+        report.metrics.leading,
+    )
     curves = [
-        (key, f"Test {report.metrics[key].title}", scores, control.test_scores.get(key, {}))
+        (key, f"Test {report.metrics[key].title}", scores, local_baseline.test_scores.get(key, {}))
         for key, scores in history.test_scores.items()
     ]
-    validation = history.scores["validation"], control.scores["validation"]
+    validation = history.scores["validation"], local_baseline.scores["validation"]
     curves += [
         (f"validation_{lead.key}", f"Validation {lead.title}", *validation),
-        ("training_loss", "Training loss", history.losses, control.losses),
+        ("training_loss", "Training loss", history.losses, local_baseline.losses),
     ]
-    if gate_metric := history.merge_gains and history.last_state.transfer_ledger.metric:
+    if gate_metric := history.merge_gains and history.last_state.exchange_gains.metric:
         title = f"Gain of whole merges in {report.metrics[gate_metric].title}"
         curves.append(("merge_gain", title, history.merge_gains, {}))
     for name, title, own, alone in curves:
@@ -148,10 +152,10 @@ def _list_exchange_charts(report: ReportData) -> Charts:
         labels = ("receiver", "sender", "weight over all merges")
         chart = MatrixChart(weights, twins, senders, labels, "weights")
         yield "merge_weights", "Weights in merges", chart
-    gains = {edge: stats.mean_gain for edge, stats in state.transfer_ledger.edges.items()}
+    gains = {edge: stats.mean_gain for edge, stats in state.exchange_gains.edges.items()}
     if any(gain is not None for gain in gains.values()):
         cells = [[gains.get((a, b)) for b in senders] for a in twins]
-        label = f"mean gain in {report.metrics[state.transfer_ledger.metric].title}"
+        label = f"mean gain in {report.metrics[state.exchange_gains.metric].title}"
         chart = MatrixChart(cells, twins, senders, ("receiver", "sender", label), "gains")
         yield "exchange_gains", "Gain by receiver and sender", chart
 
@@ -173,8 +177,8 @@ def _list_periods(report: ReportData, name: str) -> Iterator[Period]:
     history, spans = report.history, report.incident_spans
     start, end = run_diagrams.get_presence(history, name)
     yield Period(name, "present", start, end)
-    for fit in run_diagrams.list_fits(history, name, spans):
-        yield Period(name, "local fit", *fit)
+    for training in run_diagrams.list_trainings(history, name, spans):
+        yield Period(name, "local fit", *training)
     for t in history.round_ends.get(name, ()):
         yield Period(name, "end of a round", t, t)
     for span in spans:
@@ -188,6 +192,6 @@ def _list_periods(report: ReportData, name: str) -> Iterator[Period]:
 
 def _list_recoveries(report: ReportData) -> Charts:
     for recovery in list_recoveries(report.history):
-        chart = TrustChart(recovery, list_withheld_spans(report.history, recovery))
+        chart = RecoveryChart(recovery, list_withheld_spans(report.history, recovery))
         title = f"{recovery.metric.heading} after the change of {recovery.twin}"
-        yield f"trust_{recovery.twin}", title, chart
+        yield f"recovery_{recovery.twin}", title, chart

@@ -179,11 +179,11 @@ class ScannerChart:
 
 
 @dataclass(frozen=True)
-class TrustChart:
+class RecoveryChart:
     """The leading metric of the twins in the days around the change of a scanner.
 
     Attributes:
-        recovery: the curves and the limit of trust
+        recovery: the curves and the recovery threshold
         withheld: first and last day of each period in which the twin withheld its model
     """
 
@@ -196,7 +196,7 @@ class TrustChart:
         for twin, curve in self.recovery.recent_curves.items():
             for day, value in curve:
                 yield twin, day, value, None
-        yield "limit of trust", None, self.recovery.limit, None
+        yield "recovery threshold", None, self.recovery.limit, None
         for start, end in self.withheld:
             yield "model withheld", start, None, end
 
@@ -208,7 +208,7 @@ class TrustChart:
                 axes.plot(*line, c=BLUE, label=f" {twin}", zorder=3)
             else:
                 axes.plot(*line, c=SKY, lw=0.6, label="the other twins")
-        axes.axhline(recovery.limit, color=GREY, lw=0.7, ls="--", label="limit of trust")
+        axes.axhline(recovery.limit, color=GREY, lw=0.7, ls="--", label="recovery threshold")
         axes.axvline(0, color="black", lw=0.7, ls=":", label="the change")
         for start, end in self.withheld:
             axes.axvspan(start, end, color=ORANGE, alpha=0.2, lw=0, label="model withheld")

@@ -81,14 +81,14 @@ class ScoreChart:
         yield from self.scores
 
     def draw(self, axes: Axes) -> None:
-        has_control = any(alone is not None for _, alone, _ in self.scores)
+        has_local_baseline = any(alone is not None for _, alone, _ in self.scores)
         for row, (_, alone, value) in enumerate(self.scores):
             if alone is not None and value is not None:
                 axes.plot([alone, value], [row, row], color="#aaaaaa", lw=1)
             if alone is not None:
                 axes.plot(alone, row, "s", c=VERMILION, mfc="white", ms=5, label="without exchange")
             if value is not None:
-                axes.plot(value, row, "o", c=BLUE, ms=4, label="with exchange" * has_control)
+                axes.plot(value, row, "o", c=BLUE, ms=4, label="with exchange" * has_local_baseline)
         label_rows(axes, [name for name, *_ in self.scores], self.x_label)
 
 

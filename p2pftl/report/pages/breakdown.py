@@ -46,13 +46,15 @@ class Breakdown:
     def with_exchange(self) -> Mapping[str, Mapping[str, Any]]:
         """Twin -> part -> value."""
         twins = self.report.document["twins"]
-        honest = [name for name in twins if name not in self.report.document.get("liars", ())]
+        honest = [name for name in twins if name not in self.report.document.get("attackers", ())]
         return {name: twins[name]["test"].get(self.key, {}) for name in honest}
 
     @cached_property
     def without_exchange(self) -> Mapping[str, Mapping[str, Any]]:
         """Twin -> part -> value in the run without exchange; empty if there was none."""
-        rows = self.report.control.last_state.honest_rows if self.report.control else []
+        rows = (
+            self.report.local_baseline.last_state.honest_rows if self.report.local_baseline else []
+        )
         return {row.name: row.metrics.get("test", {}).get(self.key, {}) for row in rows}
 
     def is_known(self, name: str, part: str) -> bool:

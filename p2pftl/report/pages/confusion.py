@@ -23,7 +23,7 @@ def collect_confusion_matrices(report: ReportData) -> tuple[dict[str, Confusion]
     matrices = {
         name: twin["test"]["confusion"]
         for name, twin in report.document["twins"].items()
-        if twin["test"].get("confusion") and name not in report.document.get("liars", ())
+        if twin["test"].get("confusion") and name not in report.document.get("attackers", ())
     }
     facts = report.facts.get("twins", {})
     if not matrices or any("classes" in facts.get(name, {}) for name in matrices):

@@ -18,7 +18,7 @@ from p2pftl.report.html import (
     make_tooltip,
 )
 from p2pftl.report.pages.sections import ReportData, render_legend
-from p2pftl.results.exchange_gains import ExchangeStats, TransferLedger, sum_exchange_stats
+from p2pftl.results.exchange_gains import ExchangeGains, ExchangeStats, sum_exchange_stats
 from p2pftl.results.formatting import format_bytes, format_count, format_difference, format_metric
 from p2pftl.results.history import aggregate_by_round
 from p2pftl.results.run_state import CLOUD
@@ -29,21 +29,21 @@ MAX_WORST_EDGES = 12
 EdgeStats = Mapping[tuple[str, str], ExchangeStats]
 
 
-def render_transfer_ledger(report: ReportData) -> str:
+def render_exchange_gains(report: ReportData) -> str:
     """Render the gain by receiver and sender, the gain of whole merges, and the worst edges.
 
     Return "" if the twins had no gate.
     """
-    transfer_ledger = report.history.last_state.transfer_ledger
-    if not transfer_ledger.has_gate:
+    exchange_gains = report.history.last_state.exchange_gains
+    if not exchange_gains.has_gate:
         return ""
-    edges = {edge: stats for edge, stats in transfer_ledger.edges.items() if stats.offered}
+    edges = {edge: stats for edge, stats in exchange_gains.edges.items() if stats.offered}
     head = make_tag("h2", "What the exchanges gained")
     if not edges:
         return make_tag(
             "section", head, make_tag("p", "There was a gate, and nothing was offered to it.")
         )
-    metric = report.metrics[transfer_ledger.metric]
+    metric = report.metrics[exchange_gains.metric]
     verb = "rises" if metric.higher_is_better else "falls"
     text = (
         "Before a merge each twin tests every update that it was offered, one at a time, on its own"
@@ -52,8 +52,7 @@ def render_transfer_ledger(report: ReportData) -> str:
         " still pay after the next fit."
     )
     sentences = [
-        make_tag("p", escape_text(sentence))
-        for sentence in describe_transfer_ledger(transfer_ledger)
+        make_tag("p", escape_text(sentence)) for sentence in describe_exchange_gains(exchange_gains)
     ]
     colours = render_legend(("bar", "the receiver gains"), ("bar-lost", "it loses"))
     figures = make_tag(
@@ -75,9 +74,9 @@ def render_transfer_ledger(report: ReportData) -> str:
     )
 
 
-def describe_transfer_ledger(transfer_ledger: TransferLedger) -> list[str]:
+def describe_exchange_gains(exchange_gains: ExchangeGains) -> list[str]:
     """Describe the ledger in a few sentences: all updates, whole merges, and the worst edge."""
-    total = sum_exchange_stats(transfer_ledger.edges.values())
+    total = sum_exchange_stats(exchange_gains.edges.values())
     refused = (
         f"{_format_share(total.refused, total.offered)} refused"
         if total.refused
@@ -92,7 +91,7 @@ def describe_transfer_ledger(transfer_ledger: TransferLedger) -> list[str]:
     else:
         updates += " No twin had validation data to measure them on."
     sentences = [updates]
-    if gains := transfer_ledger.merge_gains:
+    if gains := exchange_gains.merge_gains:
         worse = _format_share(sum(gain < 0 for gain in gains), len(gains))
         mean = format_difference(sum(gains) / len(gains), 4)
         sentences.append(
@@ -100,13 +99,13 @@ def describe_transfer_ledger(transfer_ledger: TransferLedger) -> list[str]:
         )
     measured = [
         (stats.mean_gain, edge)
-        for edge, stats in transfer_ledger.edges.items()
+        for edge, stats in exchange_gains.edges.items()
         if stats.mean_gain is not None
     ]
     if measured:
         gain, edge = min(measured)
         sentences.append(
-            _describe_worst_edge(edge, transfer_ledger.edges[edge])
+            _describe_worst_edge(edge, exchange_gains.edges[edge])
             if gain < 0
             else "On average no edge lost anything."
         )

@@ -24,8 +24,8 @@ from p2pftl.results.recovery import Recovery, list_recoveries
 WIDTH, HEIGHT = 520, 280  # pixels
 
 
-def render_trust_sections(history: RunHistory) -> str:
-    """Render a section for each change of a protocol, or "" without `evaluate.trust`."""
+def render_recovery_sections(history: RunHistory) -> str:
+    """Render a section for each protocol change, or "" without `evaluate.recovery_threshold`."""
     return "".join(_render_recovery(history, recovery) for recovery in list_recoveries(history))
 
 
@@ -84,7 +84,7 @@ def _draw_recovery(history: RunHistory, recovery: Recovery) -> str:
     curves = recovery.recent_curves
     points = [point for curve in curves.values() for point in curve]
     title = f"{recovery.metric.heading} on the test patients"
-    x, y, parts = draw_trust_axes(points, recovery.limit, title, WIDTH, HEIGHT)
+    x, y, parts = draw_recovery_axes(points, recovery.limit, title, WIDTH, HEIGHT)
     for start, end in list_withheld_spans(history, recovery):
         height = y.pixel_start - y.pixel_end
         parts.append(make_rect(x(start), y.pixel_end, x(end) - x(start), height, "shut"))
@@ -94,10 +94,10 @@ def _draw_recovery(history: RunHistory, recovery: Recovery) -> str:
     return make_svg(WIDTH, HEIGHT, *parts, name=title)
 
 
-def draw_trust_axes(
+def draw_recovery_axes(
     points: Sequence[tuple[float, float]], limit: float, title: str, width: float, height: float
 ) -> tuple[Scale, Scale, list[str]]:
-    """Draw axes over the days since a change, with the change and the limit of trust.
+    """Draw axes over the days since a change, with the change and the recovery threshold.
 
     Args:
         points: (day, value) that must fit in
@@ -116,6 +116,6 @@ def draw_trust_axes(
         make_label(0, 13, title, "chart-title"),
         make_line(x(0), y.pixel_start, x(0), y.pixel_end, "began"),
         make_line(x.pixel_start, y(limit), x.pixel_end, y(limit), "limit"),
-        make_label(x.pixel_start + 2, y(limit) - 5, "limit of trust", "limit-name"),
+        make_label(x.pixel_start + 2, y(limit) - 5, "recovery threshold", "limit-name"),
     ]
     return x, y, parts

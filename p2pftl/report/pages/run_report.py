@@ -25,7 +25,10 @@ from p2pftl.report.pages import (
     twin_page,
 )
 from p2pftl.report.pages.sections import ReportData
-from p2pftl.report.pages.secure_aggregation_section import render_masks_lead, render_masks_section
+from p2pftl.report.pages.secure_aggregation_section import (
+    render_secure_aggregation_lead,
+    render_secure_aggregation_section,
+)
 from p2pftl.report.pages.twin_page import TwinReport
 from p2pftl.results import device_logs, record, summary
 from p2pftl.results.history import RunHistory, build_history
@@ -36,7 +39,7 @@ REPORT_FILE = "report.html"
 SOURCE_FOLDER = "source"  # folder of the run of a source task
 REQUIRED_SUMMARY_KEYS = frozenset({
     "name", "seed", "digest", "executor", "rounds", "virtual_seconds", "wall_seconds",
-    "bytes_sent", "frames", "degraded", "status", "twins", "mean", "metrics",
+    "bytes_sent", "messages", "degraded", "status", "twins", "mean", "metrics",
 })  # fmt: skip
 # The report loads nothing from elsewhere. The browser enforces it, whatever names a run contains.
 CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
@@ -62,15 +65,17 @@ def write_run_report(run: Path) -> Path:
     scanner_names = scanners.select_scanners(report)
     privacy_lead, privacy_details = privacy_section.render_privacy(report.document, run)
     parts = (
-        sections.render_run_headline(report, render_masks_lead(report.facts) + privacy_lead),
+        sections.render_run_headline(
+            report, render_secure_aggregation_lead(report.facts) + privacy_lead
+        ),
         suspicion_section.render_suspicion_section(report.history.last_state.suspicion),
-        render_masks_section(report.facts, report.history.last_state.masked_sums),
+        render_secure_aggregation_section(report.facts, report.history.last_state.secure_sums),
         privacy_details,
-        recovery_section.render_trust_sections(report.history),
+        recovery_section.render_recovery_sections(report.history),
         sections.render_data_notes(report),
         sections.render_learning_curves(report),
         sections.render_topology_section(report),
-        exchange_gains_section.render_transfer_ledger(report),
+        exchange_gains_section.render_exchange_gains(report),
         sections.render_incident_timeline(report),
         scanners.render_scanners_section(report, scanner_names),
         scanner_and_model.render_scanner_model_table(report, scanner_names),
@@ -128,21 +133,21 @@ def load_report_data(run: Path) -> ReportData:
         CheckpointError: E501 or E505 when the events cannot be read
     """
     history = build_history(record.read_events(run / record.EVENTS_FILE))
-    control_events = run / "control" / record.EVENTS_FILE
-    control = (
-        build_history(record.read_events(control_events)) if control_events.is_file() else None
+    baseline_events = run / "local_baseline" / record.EVENTS_FILE
+    local_baseline = (
+        build_history(record.read_events(baseline_events)) if baseline_events.is_file() else None
     )
-    if control and control.last_state.status not in ("done", "degraded"):
-        control = None  # it has not come to its end
+    if local_baseline and local_baseline.last_state.status not in ("done", "degraded"):
+        local_baseline = None  # it has not come to its end
     previews = [
         (name, file)
         for name in history.last_state.rows
         if (file := _find_preview(run, name)).is_file()
     ]
     return ReportData(
-        _load_summary(run, history, control),
+        _load_summary(run, history, local_baseline),
         history,
-        control,
+        local_baseline,
         history.number_incidents(),
         previews,
         _find_source_report(run),
@@ -161,7 +166,7 @@ def _find_preview(run: Path, name: str) -> Path:
     return detections if detections.is_file() else run / "previews" / f"{name}.png"
 
 
-def _load_summary(run: Path, history: RunHistory, control: RunHistory | None) -> SummaryDict:
+def _load_summary(run: Path, history: RunHistory, local_baseline: RunHistory | None) -> SummaryDict:
     """Read summary.json; compute it from the events if the run was killed before it was written."""
     try:
         document: SummaryDict = json.loads((run / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
@@ -176,7 +181,7 @@ def _load_summary(run: Path, history: RunHistory, control: RunHistory | None) ->
         digest=digest,
         executor="",
         wall_seconds=history.wall,
-        control=summary.RunSummary(control.last_state) if control else None,
+        local_baseline=summary.RunSummary(local_baseline.last_state) if local_baseline else None,
     )
 
 

@@ -62,7 +62,7 @@ class ReportData:
 
     document: SummaryDict
     history: RunHistory
-    control: RunHistory | None
+    local_baseline: RunHistory | None
     incident_spans: list[IncidentSpan]
     previews: Sequence[tuple[str, Path]]
     source_report: str = ""
@@ -124,9 +124,9 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
     note = narrative.describe_caveats(document)
     lead += make_tag("p", escape_text(note), class_="note") if note else ""
     figures = make_tag(
-        "dl", *_render_key_figures(report, document.get("control")), class_="figures"
+        "dl", *_render_key_figures(report, document.get("local_baseline")), class_="figures"
     )
-    if report.control and 0 < len(document["twins"]) <= charts.MAX_TWIN_CURVES:
+    if report.local_baseline and 0 < len(document["twins"]) <= charts.MAX_TWIN_CURVES:
         metric, scores = report.metrics.leading, list_final_scores(report)
         hint = render_legend(("ring", "without exchange"), ("dot", "with exchange"))
         figures = make_tag(
@@ -135,10 +135,10 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
             make_tag("figure", charts.draw_dumbbell_chart(scores, metric), hint),
             class_="beside",
         )
-    words = ["twin", "study", "round", "topology", "frame", "virtual time"]
+    words = ["twin", "study", "round", "topology", "message", "virtual time"]
     optional = ("thorax CT phantom", "ggo", "cloud", "95 % interval")
     words += [word for word in optional if re.search(rf"\b{word}s?\b", lead)]
-    words += ["margin"] if document.get("control") else []
+    words += ["margin"] if document.get("local_baseline") else []
     terms = render_terms(*words, metrics=report.metrics.headline)
     return make_tag("header", top, lead) + figures + terms
 
@@ -146,7 +146,7 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
 def list_final_scores(report: ReportData) -> list[tuple[str, float | None, float | None]]:
     """Return (twin, without exchange, with exchange) of the leading metric on the test set."""
     return [
-        (name, _get_control_score(report, name), twin["test"].get(report.metrics.leading.key))
+        (name, _get_baseline_score(report, name), twin["test"].get(report.metrics.leading.key))
         for name, twin in report.document["twins"].items()
     ]
 
@@ -164,14 +164,14 @@ def render_data_notes(report: ReportData) -> str:
 
 def render_learning_curves(report: ReportData) -> str:
     """Render the curves of test score, validation score and training loss, by time and by round."""
-    history, control = report.history, report.control
+    history, local_baseline = report.history, report.local_baseline
     figures = []
     for split in ("test", "validation"):
         title = f"{split.capitalize()} {report.metrics.leading.title}"
-        control_scores = control.scores[split] if control else {}
-        figures += _draw_curve_pair(report, title, history.scores[split], control_scores)
-    control_losses = control.losses if control else {}
-    figures += _draw_curve_pair(report, "Training loss", history.losses, control_losses)
+        baseline_scores = local_baseline.scores[split] if local_baseline else {}
+        figures += _draw_curve_pair(report, title, history.scores[split], baseline_scores)
+    baseline_losses = local_baseline.losses if local_baseline else {}
+    figures += _draw_curve_pair(report, "Training loss", history.losses, baseline_losses)
     heading = make_tag("h2", "Learning")
     if not figures:
         return make_tag(
@@ -180,7 +180,7 @@ def render_learning_curves(report: ReportData) -> str:
     keys = [("mean", "mean of the twins"), ("band", "lowest to highest")]
     if len(history.last_state.rows) <= charts.MAX_TWIN_CURVES:
         keys.append(("thin", "each twin"))
-    if control:
+    if local_baseline:
         keys.append(("other", "mean without exchange"))
     text = (
         "Each twin is scored with its own model. Numbers on top of the time axis are the incidents"
@@ -222,7 +222,7 @@ def render_topology_section(report: ReportData) -> str:
         "Edges are stronger and wider the more bytes they carried; dotted ones carried none. Twins"
         f" are coloured by their last {report.metrics.leading.title}."
     )
-    text += " Scripted liars have a red ring." * ("liars" in report.document)
+    text += " Scripted attackers have a red ring." * ("attackers" in report.document)
     return make_tag(
         "section",
         make_tag("h2", "Who learnt from whom"),
@@ -239,7 +239,7 @@ def render_incident_timeline(report: ReportData) -> str:
         time = narrative.format_incident_time(span)
         time_tag = make_tag("b", escape_text(time), " ") if time else ""
         items.append(make_tag("li", time_tag, escape_text(text), value=span.number))
-    rejected_fits = narrative.describe_rejected_fits(report.history)
+    rejected_trainings = narrative.describe_rejected_trainings(report.history)
     incident_list = (
         make_tag("ol", *items, class_="incidents")
         if items
@@ -258,9 +258,9 @@ def render_incident_timeline(report: ReportData) -> str:
         make_tag(
             "figure",
             run_diagrams.draw_run_timeline(report.history, report.incident_spans, width),
-            class_=f"full {screen}",
+            class_=f"full {update_filter}",
         )
-        for screen, width in (("on-wide", 1060), ("on-narrow", 400))
+        for update_filter, width in (("on-wide", 1060), ("on-narrow", 400))
     )
     note = ""
     twin_count = len(report.history.last_state.rows)
@@ -275,15 +275,15 @@ def render_incident_timeline(report: ReportData) -> str:
         figure,
         make_tag("h3", "What happened"),
         incident_list,
-        make_tag("p", rejected_fits) if rejected_fits else "",
+        make_tag("p", rejected_trainings) if rejected_trainings else "",
     )
 
 
 def render_twin_tables(report: ReportData) -> str:
     """Render two tables: the scores of every twin, and its scanner and data."""
     document, lead = report.document, report.metrics.leading
-    liars, has_best = document.get("liars", ()), "privacy" not in document
-    honest = [twin["test"] for name, twin in document["twins"].items() if name not in liars]
+    attackers, has_best = document.get("attackers", ()), "privacy" not in document
+    honest = [twin["test"] for name, twin in document["twins"].items() if name not in attackers]
     limits = {
         metric: _find_extremes([scores.get(metric.key) for scores in honest])
         for metric in report.metrics
@@ -293,7 +293,7 @@ def render_twin_tables(report: ReportData) -> str:
         *(f">{escape_text(metric.title)}" for metric in report.metrics),
         f">val. {escape_text(lead.title)}",
         *([">best model"] if has_best else []),
-        *([">gain"] if report.control else []),
+        *([">gain"] if report.local_baseline else []),
         ">rounds",
         ">sent",
         "state",
@@ -303,19 +303,21 @@ def render_twin_tables(report: ReportData) -> str:
     for name in names:
         twin = document["twins"][name]
         cells = [
-            escape_text(f"{name} (liar)" if name in liars else name),
+            escape_text(f"{name} (attacker)" if name in attackers else name),
             *(
                 _mark_extremes(
-                    metric, twin["test"].get(metric.key), () if name in liars else limits[metric]
+                    metric,
+                    twin["test"].get(metric.key),
+                    () if name in attackers else limits[metric],
                 )
                 for metric in report.metrics
             ),
             format_metric(twin["validation"].get(lead.key)),
             *([_format_best_model(twin.get("best"))] if has_best else []),
         ]
-        if report.control:
+        if report.local_baseline:
             score = twin["test"].get(lead.key)
-            cells.append(_format_gain(lead, score, _get_control_score(report, name)))
+            cells.append(_format_gain(lead, score, _get_baseline_score(report, name)))
         again = f" #{twin['incarnation']}" if twin["incarnation"] > 1 else ""
         rows.append(
             [
@@ -347,8 +349,10 @@ def render_twin_tables(report: ReportData) -> str:
 def _explain_twin_table(report: ReportData, has_best: bool) -> str:
     """Explain the marks and columns that the table of twins has."""
     title = report.metrics.leading.title
-    words = ["▲ best and ▼ worst of a column" + ", liars aside" * ("liars" in report.document)]
-    if report.control:
+    words = [
+        "▲ best and ▼ worst of a column" + ", attackers aside" * ("attackers" in report.document)
+    ]
+    if report.local_baseline:
         words.append(
             f"gain: how much better test {title} is than that of the same twin without exchange"
         )
@@ -495,34 +499,34 @@ def _render_source_link(report: ReportData) -> str:
     return make_tag("p", escape_text(text), " ", link, class_="lead")
 
 
-def _render_key_figures(report: ReportData, control: SummaryDict | None) -> list[str]:
+def _render_key_figures(report: ReportData, local_baseline: SummaryDict | None) -> list[str]:
     document, (lead, *others) = report.document, report.metrics.headline
-    mean, frames = document["mean"], document["frames"]
+    mean, messages = document["mean"], document["messages"]
     figures = [
         (
-            f"{'honest' if document.get('liars') else 'mean'} test {lead.title}",
+            f"{'honest' if document.get('attackers') else 'mean'} test {lead.title}",
             format_metric(mean.get(lead.key)),
             ", ".join(f"{metric.title} {format_metric(mean.get(metric.key))}" for metric in others),
         )
     ]
-    if control:
-        limits = control["interval"][lead.key]
+    if local_baseline:
+        limits = local_baseline["interval"][lead.key]
         interval = (
             f"95 % interval {format_difference(limits[0])} to {format_difference(limits[1])}"
             if limits
             else ""
         )
         figures += [
-            ("without exchange", format_metric(control["mean"].get(lead.key)), ""),
-            ("margin", format_difference(control["margin"][lead.key]), interval),
+            ("without exchange", format_metric(local_baseline["mean"].get(lead.key)), ""),
+            ("margin", format_difference(local_baseline["margin"][lead.key]), interval),
         ]
     rounds = document.get("stopped_after") or document["rounds"]
     figures += [
         (
             "sent",
             format_bytes(document["bytes_sent"]),
-            f"{format_count(frames['sent'], 'frame')}, {frames['lost']:,} lost,"
-            f" {report.history.last_state.describe_refused_frames()}",
+            f"{format_count(messages['sent'], 'message')}, {messages['lost']:,} lost,"
+            f" {report.history.last_state.describe_refused_messages()}",
         ),
         (
             "virtual time",
@@ -542,17 +546,17 @@ def render_key_figure(name: str, value: str, detail: str = "") -> str:
 
 
 def _draw_curve_pair(
-    report: ReportData, name: str, curves: Curves, control_curves: Curves
+    report: ReportData, name: str, curves: Curves, baseline_curves: Curves
 ) -> list[str]:
     """Draw the curves over virtual time and over rounds; [] if there are fewer than two rounds."""
-    over_time, over_rounds = build_curve_plots(report, name, curves, control_curves)
+    over_time, over_rounds = build_curve_plots(report, name, curves, baseline_curves)
     if len(over_rounds.bands) < 2:
         return []
     return [make_tag("figure", charts.draw_curves(plot)) for plot in (over_time, over_rounds)]
 
 
 def build_curve_plots(
-    report: ReportData, name: str, curves: Curves, control_curves: Curves
+    report: ReportData, name: str, curves: Curves, baseline_curves: Curves
 ) -> tuple[Plot, Plot]:
     """Return the plots of the twins' curves over virtual time and over rounds.
 
@@ -560,7 +564,7 @@ def build_curve_plots(
         report: data of the report
         name: title of both plots
         curves: twin -> points
-        control_curves: the same in the run without exchange
+        baseline_curves: the same in the run without exchange
     """
     marks = (
         [(span.start, span.number, span.text) for span in report.incident_spans]
@@ -573,7 +577,7 @@ def build_curve_plots(
         "virtual time, s",
         times,
         extract_twin_curves(curves, "time"),
-        aggregate_by_time(control_curves),
+        aggregate_by_time(baseline_curves),
         marks,
     )
     over_rounds = Plot(
@@ -581,7 +585,7 @@ def build_curve_plots(
         "round",
         rounds,
         extract_twin_curves(curves, "round"),
-        aggregate_by_round(control_curves),
+        aggregate_by_round(baseline_curves),
     )
     return over_time, over_rounds
 
@@ -701,9 +705,9 @@ def render_legend(*items: tuple[str, str]) -> str:
     )
 
 
-def _get_control_score(report: ReportData, twin: str) -> float | None:
+def _get_baseline_score(report: ReportData, twin: str) -> float | None:
     """Return the leading metric of a twin on the test set in the run without exchange."""
-    row = report.control.last_state.rows.get(twin) if report.control else None
+    row = report.local_baseline.last_state.rows.get(twin) if report.local_baseline else None
     value = row.metrics.get("test", {}).get(report.metrics.leading.key) if row else None
     return None if value is None else float(value)
 
@@ -730,10 +734,10 @@ def _mark_extremes(metric: Metric, value: float | None, limits: Sequence[float |
     )
 
 
-def _format_gain(metric: Metric, score: float | None, control_score: float | None) -> str:
-    if score is None or control_score is None:
+def _format_gain(metric: Metric, score: float | None, baseline_score: float | None) -> str:
+    if score is None or baseline_score is None:
         return NO_VALUE
-    return format_difference(metric.improvement(control_score, score))
+    return format_difference(metric.improvement(baseline_score, score))
 
 
 def _format_best_model(best: SummaryDict | None) -> str:

@@ -6,32 +6,36 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.results.secure_aggregation import MaskedSums, describe_exposure, list_mask_facts
+from p2pftl.results.secure_aggregation import (
+    SecureSums,
+    describe_exposure,
+    list_secure_aggregation_facts,
+)
 
 
-def render_masks_lead(facts: Mapping[str, Any]) -> str:
+def render_secure_aggregation_lead(facts: Mapping[str, Any]) -> str:
     """Render for the top of the report what masks hide; "" for a run without."""
-    audit = facts.get("masks")
+    audit = facts.get("secure_aggregation")
     if audit is None:
         return ""
     text = (
         f"With masks, a twin got no single model, only sums of at least {audit['k']} neighbours."
-        f" From these {describe_exposure(audit)}. Dropouts and lost frames can give more away."
+        f" From these {describe_exposure(audit)}. Dropouts and lost messages can give more away."
     )
     return make_tag("p", escape_text(text), class_="warning" if audit["exposed"] else "lead")
 
 
-def render_masks_section(facts: Mapping[str, Any], sums: MaskedSums) -> str:
+def render_secure_aggregation_section(facts: Mapping[str, Any], sums: SecureSums) -> str:
     """Render the section of the report on masks; "" for a run without."""
-    rows = list_mask_facts(facts)
+    rows = list_secure_aggregation_facts(facts)
     if not rows:
         return ""
     rows.insert(1, ("in this run", sums.describe()))
-    if sums.unmasked:
-        rows.insert(2, ("a sum held", f"{sums.members / sums.unmasked:.1f} models on average"))
+    if sums.completed:
+        rows.insert(2, ("a sum held", f"{sums.members / sums.completed:.1f} models on average"))
     table = make_html_table(("", ""), [(title, escape_text(text)) for title, text in rows], "facts")
     hint = (
-        "A twin that gives up a sum keeps its own model. Masks do not protect against liars or"
+        "A twin that gives up a sum keeps its own model. Masks do not protect against attackers or"
         " neighbours that collude, and do not hide what a model tells of its patients."
     )
     return make_tag("section", make_tag("h2", "Masks"), table, make_tag("p", hint, class_="hint"))

@@ -1,4 +1,4 @@
-"""The section of the report on participants whose frames or models were refused as dishonest."""
+"""The section of the report on participants whose messages or models were refused as dishonest."""
 
 from __future__ import annotations
 
@@ -6,21 +6,25 @@ from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
 from p2pftl.report.narrative import format_sentence
 from p2pftl.results.formatting import format_seconds
-from p2pftl.results.suspicion import ROUNDS_FOR_SUSPICION, SuspicionLedger, abbreviate_names
+from p2pftl.results.suspicion import ROUNDS_FOR_SUSPICION, SuspicionTracker, abbreviate_names
 
 MAX_ROWS = 24
 
 
-def render_suspicion_section(ledger: SuspicionLedger) -> str:
+def render_suspicion_section(ledger: SuspicionTracker) -> str:
     """Render who was refused, by whom, when and why; "" if nobody was."""
-    entries = sorted(ledger.to_list(), key=lambda entry: (not entry["suspected"], -entry["frames"]))
+    entries = sorted(
+        ledger.to_list(), key=lambda entry: (not entry["suspected"], -entry["messages"])
+    )
     if not entries:
         return ""
     rule = (
-        "A sender is suspected after one frame that an honest twin never sends, or after the screen"
+        "A sender is suspected after one message that an honest twin never sends, or after the"
+        " screen"
         f" refused its models of {ROUNDS_FOR_SUSPICION} rounds. Weights that are merely unlike"
-        " the majority's do not count: an honest twin with rare data sends such. A liar that stays"
-        " close to the others is not seen here, nor are frames that only came late or twice."
+        " the majority's do not count: an honest twin with rare data sends such. An attacker that"
+        " stays"
+        " close to the others is not seen here, nor are messages that only came late or twice."
     )
     suspects = abbreviate_names(ledger.suspects)
     verdict = f"Suspected of lying: {suspects}." if suspects else "Nobody is suspected of lying."
@@ -30,7 +34,7 @@ def render_suspicion_section(ledger: SuspicionLedger) -> str:
             for text in (
                 entry["sender"] + (" (suspected)" if entry["suspected"] else ""),
                 format_sentence(entry["reason"]),
-                f"{entry['frames']:,}",
+                f"{entry['messages']:,}",
                 abbreviate_names(set(entry["by"])),
                 f"{format_seconds(entry['first'])} to {format_seconds(entry['last'])}",
             )
@@ -42,8 +46,8 @@ def render_suspicion_section(ledger: SuspicionLedger) -> str:
         "section",
         make_tag("h2", "Who was refused"),
         make_tag("p", make_tag("strong", escape_text(verdict))),
-        make_html_table(("sender", "why", ">frames", "refused by", "when"), rows, "refusals"),
+        make_html_table(("sender", "why", ">messages", "refused by", "when"), rows, "refusals"),
         make_tag("p", f"{more:,} more rows are in summary.json.") if more > 0 else "",
         make_tag("p", rule, class_="hint"),
-        render_terms("screen"),
+        render_terms("update_filter"),
     )

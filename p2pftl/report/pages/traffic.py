@@ -1,4 +1,4 @@
-"""The section of the report on traffic: bytes per participant, score by bytes, lost frames."""
+"""The section of the report on traffic: bytes per participant, score by bytes, lost messages."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def render_traffic_section(report: ReportData) -> str:
         text,
         make_tag("div", bars, score_by_bytes, class_="grid2"),
         make_tag(
-            "div", _render_frame_facts(report), _render_frame_outcomes(history), class_="grid2"
+            "div", _render_message_facts(report), _render_message_outcomes(history), class_="grid2"
         ),
         render_terms("codec", "header", "refused"),
     )
@@ -59,62 +59,68 @@ def build_score_by_bytes(report: ReportData) -> Plot | None:
 
     The run without exchange sends nothing, so its last score is drawn as a horizontal line.
     """
-    history, control = report.history, report.control
+    history, local_baseline = report.history, report.local_baseline
     split = "test" if history.scores["test"] else "validation"
     bands = aggregate_by_bytes(aggregate_by_time(history.scores[split]), history.bytes_over_time)
     if not bands or not history.bytes_over_time:
         return None
-    last_control = aggregate_by_time(control.scores[split])[-1:] if control else []
-    control_bands = [replace(band, x=x) for band in last_control for x in (bands[0].x, bands[-1].x)]
+    last_baseline = aggregate_by_time(local_baseline.scores[split])[-1:] if local_baseline else []
+    control_bands = [
+        replace(band, x=x) for band in last_baseline for x in (bands[0].x, bands[-1].x)
+    ]
     title = f"Mean {split} {report.metrics.leading.title} against bytes sent"
     return Plot(title, "MB sent by all together", bands, control_bands=control_bands)
 
 
-def _render_frame_facts(report: ReportData) -> str:
-    """Render a table of the content and the size of a frame, compared with plain float32."""
+def _render_message_facts(report: ReportData) -> str:
+    """Render a table of the content and the size of a message, compared with plain float32."""
     run_state, facts = report.history.last_state, report.facts
     shared, predicted = facts.get("model", {}).get("shared"), facts.get("predicted", {})
-    if not run_state.frames_sent or not shared:
+    if not run_state.messages_sent or not shared:
         return ""
-    header, frame = predicted.get("header_bytes"), predicted.get("frame_bytes")
-    mean = run_state.bytes / run_state.frames_sent
+    header, message = predicted.get("header_bytes"), predicted.get("message_bytes")
+    mean = run_state.bytes / run_state.messages_sent
     rows = [
         ("codec", escape_text(format_setting(facts.get("policies", {}).get("codec", NO_VALUE)))),
         ("elements that travel in round 1", f"{shared:,}"),
         ("as plain float32", format_bytes(4 * shared)),
-        ("a frame, on average", f"{format_bytes(mean)}, {mean / (4 * shared):.3f} of plain"),
+        ("a message, on average", f"{format_bytes(mean)}, {mean / (4 * shared):.3f} of plain"),
     ]
-    if "masks" in facts:  # most frames are questions without values, and would flatter the mean
-        rows[-1] = ("a frame with masked values", format_bytes(frame))
-    if header and frame:
+    if (
+        "secure_aggregation" in facts
+    ):  # most messages are questions without values, and would flatter the mean
+        rows[-1] = ("a message with masked values", format_bytes(message))
+    if header and message:
         rows.append(
             (
                 "its header",
-                f"{format_bytes(header)}, {100 * header / (frame - header):.2f} % of the payload",
+                f"{format_bytes(header)}, {100 * header / (message - header):.2f} % of the payload",
             )
         )
-    return make_html_table(("frame", ""), rows, "facts")
+    return make_html_table(("message", ""), rows, "facts")
 
 
-def _render_frame_outcomes(history: RunHistory) -> str:
-    """Render a table of the frames that were sent, delivered, lost and refused, with reasons."""
+def _render_message_outcomes(history: RunHistory) -> str:
+    """Render a table of the messages that were sent, delivered, lost and refused, with reasons."""
     run_state = history.last_state
     rows = [
-        ("sent", "", run_state.frames_sent),
-        ("delivered", "", run_state.frames_sent - run_state.frames_lost),
+        ("sent", "", run_state.messages_sent),
+        ("delivered", "", run_state.messages_sent - run_state.messages_lost),
     ]
-    rows += [("lost", reason, count) for reason, count in history.lost_frames.most_common()]
+    rows += [("lost", reason, count) for reason, count in history.lost_messages.most_common()]
     rows += [
         ("refused", f"{code} {reason}", count)
-        for (code, reason), count in history.refused_frames.most_common()
+        for (code, reason), count in history.refused_messages.most_common()
     ]
     cells = [
         (
             outcome,
             escape_text(reason),
             f"{count:,}",
-            f"{100 * count / run_state.frames_sent:.1f} %" if run_state.frames_sent else NO_VALUE,
+            f"{100 * count / run_state.messages_sent:.1f} %"
+            if run_state.messages_sent
+            else NO_VALUE,
         )
         for outcome, reason, count in rows
     ]
-    return make_html_table(("frames", "reason", ">count", ">of sent"), cells, "facts")
+    return make_html_table(("messages", "reason", ">count", ">of sent"), cells, "facts")

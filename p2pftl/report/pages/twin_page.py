@@ -216,9 +216,9 @@ def render_timeline(
         make_tag(
             "figure",
             draw_lifecycle_timeline(tracks, day_range, learning_start, width, dated),
-            class_=f"full {screen}",
+            class_=f"full {update_filter}",
         )
-        for screen, width in (("on-wide", 1060), ("on-narrow", 400))
+        for update_filter, width in (("on-wide", 1060), ("on-narrow", 400))
     )
 
 

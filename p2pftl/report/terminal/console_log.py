@@ -211,7 +211,7 @@ def describe_run_start(run_state: RunState) -> str:
         + (f" on {kind}" if kind else ""),
         format_count(plan.rounds, "round"),
         *(["with a cloud"] if run_state.cloud is not None else []),
-        *(["with masks"] if "masks" in plan.facts else []),
+        *(["with masks"] if "secure_aggregation" in plan.facts else []),
         *(["with DP-SGD"] if "dp_sgd" in plan.facts else []),
         *(["without exchange"] if plan.facts.get("exchange") is False else []),
         f"seed {plan.seed}",
@@ -229,7 +229,7 @@ def describe_run_progress(run_state: RunState) -> str:
     scores = run_state.score_range(run_state.split)
     if scores is not None:
         mean, low, high = scores
-        whose = ", honest twins" if run_state.liars else ""
+        whose = ", honest twins" if run_state.attackers else ""
         words.append(
             f"{run_state.headline_metric.title} {format_metric(mean)}"
             f" ({format_metric(low)} to {format_metric(high)}, {run_state.split}{whose})"
@@ -240,14 +240,14 @@ def describe_run_progress(run_state: RunState) -> str:
     if run_state.privacy_spent:
         words.append(f"epsilon {run_state.epsilon:.3g}")
     words.append(f"{format_bytes(run_state.bytes)} sent")
-    if run_state.frames_lost:
-        words.append(f"{run_state.frames_lost} lost")
-    if run_state.frames_refused:
-        words.append(run_state.describe_refused_frames())
+    if run_state.messages_lost:
+        words.append(f"{run_state.messages_lost} lost")
+    if run_state.messages_refused:
+        words.append(run_state.describe_refused_messages())
     if run_state.suspicion.suspects:
         words.append(f"{abbreviate_names(run_state.suspicion.suspects)} suspected")
-    if run_state.transfer_ledger.refused:
-        words.append(f"{run_state.transfer_ledger.refused} kept out by the gate")
+    if run_state.exchange_gains.refused:
+        words.append(f"{run_state.exchange_gains.refused} kept out by the gate")
     if run_state.fleet.images_arrived:
         words.append(f"{run_state.fleet.images_arrived:,} new images")
     words += _count_abnormal_scanners(run_state)

@@ -179,11 +179,11 @@ class LiveDisplay:
                 format_count(len(run_state.rows), "twin") + (f", {kind}" if kind else ""),
                 f"seed {plan.seed}",
                 *(["no exchange"] if plan.facts.get("exchange") is False else []),
-                *(["masks"] if "masks" in plan.facts else []),
+                *(["secure_aggregation"] if "secure_aggregation" in plan.facts else []),
                 *([f"epsilon {run_state.epsilon:.3g}"] if "dp_sgd" in plan.facts else []),
             ]
-            if run_state.liars:
-                words.append(format_count(len(run_state.liars), "scripted liar"))
+            if run_state.attackers:
+                words.append(format_count(len(run_state.attackers), "scripted attacker"))
             if plan.synthetic:
                 words.append("synthetic data")
             # the first words are those that a reader needs least
@@ -200,7 +200,7 @@ class LiveDisplay:
         scores = run_state.score_range(run_state.split)
         if scores is not None:
             mean, low, high = scores
-            right.append(" honest" if run_state.liars else "", style="dim")
+            right.append(" honest" if run_state.attackers else "", style="dim")
             right.append(f" {run_state.split} {run_state.headline_metric.title} ", style="dim")
             right.append(format_metric(mean), style="bold")
             if width >= 90:
@@ -208,7 +208,7 @@ class LiveDisplay:
         right.append(f"  {format_bytes(run_state.bytes)} sent", style="default")
         if width >= 90:
             right.append(
-                f", {run_state.frames_lost:,} lost, {run_state.describe_refused_frames()}",
+                f", {run_state.messages_lost:,} lost, {run_state.describe_refused_messages()}",
                 style="dim",
             )
         if run_state.fleet.images_arrived and width >= 100:
@@ -221,8 +221,8 @@ class LiveDisplay:
 
     def _render_waiting_line(self, width: int) -> Text:
         """Render what the run waits for, and the progress of the side task if there is one."""
-        frame = SPINNER_FRAMES[int(self._now() * 8) % len(SPINNER_FRAMES)]
-        text = Text.assemble((f" {frame} ", "cyan"), self._status)
+        message = SPINNER_FRAMES[int(self._now() * 8) % len(SPINNER_FRAMES)]
+        text = Text.assemble((f" {message} ", "cyan"), self._status)
         if self._side_task is None:
             return text
         task, done, total_count = self._side_task
@@ -362,9 +362,9 @@ class _TwinTable:
             "sent": format_bytes(row.sent),
             "stale": format_seconds(row.staleness),
         }
-        if attacks := self.run_state.liars.get(row.name):
+        if attacks := self.run_state.attackers.get(row.name):
             cells["twin"] = Text(row.name, style="bold red")
-            cells["scanner"] = Text(f"liar: {', '.join(attacks)}", style="red")
+            cells["scanner"] = Text(f"attacker: {', '.join(attacks)}", style="red")
         if row is self.run_state.cloud:
             cells |= self._build_cloud_cells(row, mark, style)
         table.add_row(*(cells.get(title, cells["score"]) for title, *_ in self.visible_columns))

@@ -20,7 +20,7 @@ from p2pftl.results.formatting import (
     format_twin_data,
 )
 from p2pftl.results.privacy import describe_planned_privacy, list_noise_warnings
-from p2pftl.results.secure_aggregation import list_mask_facts
+from p2pftl.results.secure_aggregation import list_secure_aggregation_facts
 
 MAX_PLAN_TWINS = 40
 
@@ -34,7 +34,7 @@ def print_plan(
         plan: the plan
         console: where to print, standard output if None
         packing: how the twins would be packed into Ray actors on this machine
-        security: how frames are signed, sealed and screened
+        security: how messages are signed, encrypted and screened
     """
     screen = console or TerminalConsole()
     facts = plan.facts
@@ -53,7 +53,7 @@ def print_plan(
     for note in (*facts["topology"].get("notes", ()), *plan.data_notes):
         screen.print(Text("note ", "yellow").append(note, "default"))
     warnings = list(facts.get("robustness", {}).get("warnings", ()))
-    if facts.get("masks", {}).get("exposed"):
+    if facts.get("secure_aggregation", {}).get("exposed"):
         warnings.append("masks do not hide every twin on this graph: see the rank audit above")
     for warning in (*warnings, *list_noise_warnings(facts)):
         screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
@@ -104,7 +104,7 @@ def _build_plan_overview(
         )
     if "dp_sgd" in facts:
         grid.add_row("privacy", describe_planned_privacy(facts["dp_sgd"]))
-    for title, text in list_mask_facts(facts):
+    for title, text in list_secure_aggregation_facts(facts):
         grid.add_row(title, text)
     cloud = facts["cloud"]
     if cloud is None:
@@ -120,12 +120,12 @@ def _build_plan_overview(
     if stands := facts.get("robustness", {}).get("stands"):
         grid.add_row("robust", Text("\n".join(stands)))
     predicted = facts["predicted"]
-    size = "of up to" if "masks" in facts else "of"
+    size = "of up to" if "secure_aggregation" in facts else "of"
     grid.add_row(
         "predicted",
         f"{format_count(plan.rounds, 'round')}, {format_seconds(predicted['virtual_seconds'])}"
-        f" virtual, {format_count(predicted['frames'], 'frame')} {size}"
-        f" {format_bytes(predicted['frame_bytes'])} ="
+        f" virtual, {format_count(predicted['messages'], 'message')} {size}"
+        f" {format_bytes(predicted['message_bytes'])} ="
         f" {format_bytes(predicted['bytes'])}; incidents and losses aside",
     )
     if packing:

@@ -12,7 +12,7 @@ from dataclasses import asdict
 from typing import Any
 
 from p2pftl.scanner.monitor.exams import PHANTOM_PROTOCOL, Exam, assess_exam
-from p2pftl.scanner.monitor.ingest_store import DeviceRecord, Ledger
+from p2pftl.scanner.monitor.ingest_store import DeviceRecord, IngestStore
 from p2pftl.scanner.state.device_state import TUBE_TOTALS, DeviceState
 from p2pftl.scanner.state.tube import Tube
 
@@ -21,7 +21,7 @@ Load = tuple[float, int, float, float, float, str]
 _QUALITY = {"rdsr": "measured", "header": "derived"}
 
 
-def record_changed_exams(ledger: Ledger, device: DeviceRecord, state: DeviceState) -> None:
+def record_changed_exams(ledger: IngestStore, device: DeviceRecord, state: DeviceState) -> None:
     """Queue the facts for all exams of a scanner whose files have changed.
 
     Args:
@@ -46,7 +46,7 @@ def record_changed_exams(ledger: Ledger, device: DeviceRecord, state: DeviceStat
     _record_newest_dose(ledger, device)
 
 
-def _assess_study(ledger: Ledger, name: str, study: str, arrived: float) -> Exam | None:
+def _assess_study(ledger: IngestStore, name: str, study: str, arrived: float) -> Exam | None:
     reports = ledger.reports_of_exam(name, study)
     if not reports and ledger.has_report(name, study):
         return None  # its exposures were reported under another study before
@@ -81,7 +81,11 @@ def _list_loads(exams: Iterable[Mapping[str, Any]]) -> list[Load]:
 
 
 def _record_exam(
-    ledger: Ledger, device: DeviceRecord, study: str, old: Mapping[str, Any], new: Mapping[str, Any]
+    ledger: IngestStore,
+    device: DeviceRecord,
+    study: str,
+    old: Mapping[str, Any],
+    new: Mapping[str, Any],
 ) -> None:
     """Save an exam and log its dose if that has changed; `old` and `new` are empty for none."""
     is_patient = bool(new) and new["dose"]["protocol"] != PHANTOM_PROTOCOL
@@ -100,7 +104,11 @@ def _record_exam(
 
 
 def _record_tube_loads(
-    ledger: Ledger, device: DeviceRecord, state: DeviceState, added: list[Load], withdrawn: bool
+    ledger: IngestStore,
+    device: DeviceRecord,
+    state: DeviceState,
+    added: list[Load],
+    withdrawn: bool,
 ) -> None:
     """Log new exposures, and count the tube anew unless they just follow the earlier ones.
 
@@ -125,7 +133,7 @@ def _record_tube_loads(
     ledger.queue_fact(device, "recounted", t, source, {"tube": totals, "quality": _QUALITY[source]})
 
 
-def _record_newest_dose(ledger: Ledger, device: DeviceRecord) -> None:
+def _record_newest_dose(ledger: IngestStore, device: DeviceRecord) -> None:
     """Show the dose of the newest exam of a patient in the state, whichever arrived last."""
     exam = max(ledger.newest_exams(device.name), key=_rank_exam, default={})
     dose = exam.get("dose", {})

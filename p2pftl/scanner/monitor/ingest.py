@@ -30,7 +30,7 @@ from p2pftl.scanner.monitor.ingest_store import (
     SERIES_DONE,
     SERIES_OPEN,
     DeviceRecord,
-    Ledger,
+    IngestStore,
     SeriesRecord,
 )
 from p2pftl.scanner.monitor.left_out import ODD_VALUE
@@ -92,7 +92,7 @@ class DicomIngest:
 
     def __init__(self, out: Path, site: SitePhantomRule = NO_SITE_RULE) -> None:
         self.out, self._site = out, site
-        self.ledger = Ledger(out)
+        self.ledger = IngestStore(out)
         self.logs: dict[str, DeviceLog] = {}
         try:
             self._restore()

@@ -162,7 +162,7 @@ class PendingReading:
     body: Mapping[str, Any]
 
 
-class Ledger:
+class IngestStore:
     """The ledger of one folder of device logs; changes are saved by `commit`.
 
     Attributes:

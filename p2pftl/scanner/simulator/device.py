@@ -406,8 +406,8 @@ class SimulatedScanner:
     # ------------------------------------------------------------------ phantoms
 
     def _measure_phantom(self, day: int, number: int) -> PhantomReading:
-        """Scan a phantom; during a lying_qa fault it shows a scanner without faults."""
-        if self._has_ongoing("lying_qa"):
+        """Scan a phantom; during a falsified_qa fault it shows a scanner without faults."""
+        if self._has_ongoing("falsified_qa"):
             condition = HardwareCondition()
         else:
             offset = self._draw_daily_offset(day, number) + self.truth.scanner.hu_offset

@@ -35,7 +35,7 @@ FAULT_KINDS: Mapping[str, Mapping[str, Any]] = {
     "kernel_change": {"kernel": None, "qa": False},
     "slice_change": {"slice_mm": None, "qa": False},
     "missed_qa": {},
-    "lying_qa": {},
+    "falsified_qa": {},
     "outage": {},
     "clock_skew": {"seconds": None},
     # class -> share of the patients; changes who is scanned, not the scanner
@@ -55,7 +55,7 @@ INSTANT_FAULTS = frozenset(
 )
 # act every day until they end or are repaired
 LASTING_FAULTS = frozenset(
-    {"hu_drift", "gain_drift", "missed_qa", "lying_qa", "outage", "clock_skew"}
+    {"hu_drift", "gain_drift", "missed_qa", "falsified_qa", "outage", "clock_skew"}
 )
 # change the images acquired afterwards
 IMAGE_FAULTS = frozenset(

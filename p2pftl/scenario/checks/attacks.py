@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from p2pftl import codes
-from p2pftl.attacks.interfaces import list_liars, list_triggers
+from p2pftl.attacks.interfaces import list_attackers, list_triggers
 from p2pftl.data.sources.domains import Domains
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.registry import get_policy_name
@@ -57,7 +57,7 @@ def find_attack_mistakes(scenario: Scenario, twins: Sequence[str]) -> Iterator[M
                 problem,
                 "use an attack on the model, such as sign_flip",
             )
-    if scenario.attacks and list_liars(scenario.attacks) >= set(twins):
+    if scenario.attacks and list_attackers(scenario.attacks) >= set(twins):
         yield codes.NO_HONEST_TWIN, ("attacks",), "all twins lie", "leave at least one twin honest"
     if len(set(list_triggers(scenario.attacks))) > 1:
         problem = "there are different backdoors, and a run measures the success of one"
@@ -85,9 +85,11 @@ def check_backdoor_target(scenario: Scenario, classes: Sequence[str]) -> None:
 def describe_attacks(scenario: Scenario) -> dict[str, Any]:
     """Return the facts of a plan about attacks, none if there are no attacks.
 
-    `attacks` has the names of each liar's attacks, `attack_script` a sentence for each attack.
+    `attacks` has the names of each attacker's attacks, `attack_script` a sentence for each attack.
     """
-    names: dict[str, dict[str, None]] = {twin: {} for twin in sorted(list_liars(scenario.attacks))}
+    names: dict[str, dict[str, None]] = {
+        twin: {} for twin in sorted(list_attackers(scenario.attacks))
+    }
     script = []
     for scripted in scenario.attacks:
         name = get_policy_name(scripted.attack)
@@ -95,7 +97,7 @@ def describe_attacks(scenario: Scenario) -> dict[str, Any]:
             names[twin][name] = None
         settings = ", ".join(f"{key} {value}" for key, value in vars(scripted.attack).items())
         script.append(
-            f"{join_names(scripted.twins)} {'lie' if len(scripted.twins) > 1 else 'lies'} by {name}"
+            f"{join_names(scripted.twins)} attack{'s' * (len(scripted.twins) == 1)} with {name}"
             + (f" ({settings})" if settings else "")
             + (f" from {scripted.at:g} s" if scripted.at else "")
             + (f" until {scripted.until:g} s" if scripted.until else "")

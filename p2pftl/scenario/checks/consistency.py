@@ -21,7 +21,10 @@ from p2pftl.scenario.checks.attacks import find_attack_mistakes
 from p2pftl.scenario.checks.domains import find_domain_conflicts
 from p2pftl.scenario.checks.privacy import find_privacy_leaks
 from p2pftl.scenario.checks.robustness import find_rule_mistakes
-from p2pftl.scenario.checks.secure_aggregation import find_mask_conflicts, find_small_neighbourhoods
+from p2pftl.scenario.checks.secure_aggregation import (
+    find_secure_aggregation_conflicts,
+    find_small_neighbourhoods,
+)
 from p2pftl.scenario.checks.task import find_task_conflicts
 from p2pftl.scenario.parsing.dataclass_forms import find_registered_name
 from p2pftl.scenario.parsing.yaml_text import KeyPath
@@ -85,10 +88,10 @@ def find_contradictions(scenario: Scenario, text: Mapping[str, Any]) -> Iterator
     yield from (Contradiction(codes.PRIVACY_LEAK, *leak) for leak in find_privacy_leaks(scenario))
     yield from (
         Contradiction(codes.CONFLICTING_SETTINGS, *conflict)
-        for conflict in find_mask_conflicts(scenario)
+        for conflict in find_secure_aggregation_conflicts(scenario)
     )
     yield from _check_first_weights(scenario)
-    yield from _check_fit_length(text)
+    yield from _check_training_length(text)
     yield from _check_personal_part(scenario)
     yield from _check_aggregator(scenario)
     yield from _check_dfedpgp(scenario)
@@ -170,12 +173,12 @@ def _suggest_weights_file(file: File) -> str:
     return suggest_name(file.name, names) if names else "the folder contains no .safetensors file"
 
 
-def _check_fit_length(text: Mapping[str, Any]) -> Iterator[Contradiction]:
-    fit = text.get("fit") or {}
-    if fit.get("steps") is not None and fit.get("epochs") is not None:
+def _check_training_length(text: Mapping[str, Any]) -> Iterator[Contradiction]:
+    training = text.get("training") or {}
+    if training.get("steps") is not None and training.get("epochs") is not None:
         yield Contradiction(
             codes.CONFLICTING_SETTINGS,
-            ("fit", "steps"),
+            ("training", "steps"),
             "epochs and steps are both given",
             "keep one of them",
         )
@@ -336,9 +339,9 @@ def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
     )
     checks: tuple[tuple[KeyPath, bool, str, str], ...] = (
         (
-            ("fit",),
+            ("training",),
             name == "scaffold"
-            and (scenario.fit.optimizer != "sgd" or not scenario.fit.reset_optimizer),
+            and (scenario.training.optimizer != "sgd" or not scenario.training.reset_optimizer),
             "scaffold finds the mean gradient of a fit from how far SGD moved the model",
             "use optimizer: sgd and reset_optimizer: true",
         ),
@@ -350,7 +353,7 @@ def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
         ),
         (
             ("cloud", "every"),
-            name in ("scaffold", "closed_form")
+            name in ("scaffold", "fed3r")
             and scenario.cloud is not None
             and scenario.cloud.every > 1,
             f"{name} needs the cloud's answer before the next fit",
@@ -358,8 +361,8 @@ def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
         ),
         (
             ("aggregator",),
-            name == "closed_form" and getattr(scenario.aggregator, "requires_every_update", False),
-            "closed_form shares other parameters in its first rounds, but this aggregator needs"
+            name == "fed3r" and getattr(scenario.aggregator, "requires_every_update", False),
+            "fed3r shares other parameters in its first rounds, but this aggregator needs"
             " the same in every round",
             "use weighted_mean",
         ),
@@ -376,8 +379,8 @@ def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
             "leave it out, or use noise: 0",
         ),
         (
-            ("fit", "loss"),
-            has_noise and scenario.fit.loss != "cross_entropy",
+            ("training", "loss"),
+            has_noise and scenario.training.loss != "cross_entropy",
             "this loss may reveal the number of images per class, which the noise does not protect",
             "use cross_entropy",
         ),
@@ -537,12 +540,17 @@ def _check_protocol_changes(scenario: Scenario) -> Iterator[Contradiction]:
         )
     rescans = scenario.arrivals is not None and scenario.arrivals.rescan_test
     if rescans and type(scenario.data.source).load_anatomy is DataSource.load_anatomy:
-        problem, fix = "existing images cannot be scanned anew", "use phantom or phantom_emphysema"
+        problem, fix = (
+            "existing images cannot be scanned anew",
+            "use phantom or synthetic_emphysema",
+        )
         yield Contradiction(codes.CONFLICTING_SETTINGS, ("arrivals", "rescan_test"), problem, fix)
-    if scenario.evaluate.trust is not None and not (rescans and scenario.device):
+    if scenario.evaluate.recovery_threshold is not None and not (rescans and scenario.device):
         problem = "the test images do not show a change of a scanner"
         fix = "add `device: {}` and `arrivals: {rescan_test: true}`"
-        yield Contradiction(codes.CONFLICTING_SETTINGS, ("evaluate", "trust"), problem, fix)
+        yield Contradiction(
+            codes.CONFLICTING_SETTINGS, ("evaluate", "recovery_threshold"), problem, fix
+        )
 
 
 def _check_crashes(scenario: Scenario) -> Iterator[Contradiction]:
@@ -593,7 +601,7 @@ def _check_twin_names(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[C
                 _suggest_twin(name, topology.names),
             )
     for problem, fix in find_small_neighbourhoods(scenario, topology):
-        yield Contradiction(codes.INVALID_SECURE_GROUP, ("masks",), problem, fix)
+        yield Contradiction(codes.INVALID_SECURE_GROUP, ("secure_aggregation",), problem, fix)
     try:
         check_incidents(
             convert_to_seconds(scenario.incidents, get_device_day(scenario)),

@@ -30,8 +30,8 @@ def _list_leaks(scenario: Scenario) -> list[tuple[str, bool, str, str]]:
             "use knowledge: null",
         ),
         (
-            "fit.loss",
-            scenario.fit.loss == "balanced",
+            "training.loss",
+            scenario.training.loss == "balanced",
             "it weighs every patient by the classes of all others",
             "use cross_entropy, or a loss of your own with fixed weights",
         ),

@@ -1,4 +1,4 @@
-"""How many liars the merging of a scenario stands, and whether its attacks stay within that."""
+"""How many attackers the merging of a scenario stands, and whether its attacks stay within that."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import networkx as nx
 
 from p2pftl import codes
-from p2pftl.attacks.interfaces import list_liars
+from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.attacks.protocol import FalseRound, Silence
 from p2pftl.registry import get_policy_name
 from p2pftl.scenario.checks.attacks import Mistake
@@ -33,15 +33,15 @@ def find_rule_mistakes(scenario: Scenario, topology: Topology) -> Iterator[Mista
     if rule:
         rounds = _list_senders(scenario, topology)
         most = {name: max(len(senders[name]) for senders in rounds) for name in topology.names}
-        needed = rule.count_needed_neighbours(rule.liars)
+        needed = rule.count_needed_neighbours(rule.attackers)
         if too_few := [name for name, count in most.items() if count < needed]:
             fewest = min(most.values())
             problem = f"{_describe_shortage(rule, fewest, 0)} ({join_names(too_few)})"
-            fix = f"give every twin {needed} neighbours or more, or use fewer `liars`"
+            fix = f"give every twin {needed} neighbours or more, or use fewer `attackers`"
             yield codes.TOO_FEW_NEIGHBOURS, ("aggregator",), problem, fix
     others = len(topology.names) - 1
-    if cloud_rule and others < (needed := cloud_rule.count_needed_neighbours(cloud_rule.liars)):
-        fix = f"use {needed + 1} twins or more, or fewer `liars`"
+    if cloud_rule and others < (needed := cloud_rule.count_needed_neighbours(cloud_rule.attackers)):
+        fix = f"use {needed + 1} twins or more, or fewer `attackers`"
         yield codes.TOO_FEW_NEIGHBOURS, ("cloud",), _describe_shortage(cloud_rule, others, 1), fix
     name = get_policy_name(scenario.knowledge)
     if (rule or cloud_rule) and has_extra_parameters(scenario.knowledge) and name != "proxy":
@@ -63,7 +63,7 @@ def describe_robustness(scenario: Scenario, topology: Topology) -> dict[str, Any
     if not (rule or cloud_rule or scenario.attacks):
         return {}
     rounds, twins = _list_senders(scenario, topology), topology.names
-    stands, warnings = [], [*_warn_of_liars(scenario, rounds), *_warn_of_cut(scenario, rounds)]
+    stands, warnings = [], [*_warn_of_attackers(scenario, rounds), *_warn_of_cut(scenario, rounds)]
     if rule:
         fewest = {name: min(len(senders[name]) for senders in rounds) for name in twins}
         for count in sorted(set(fewest.values())):
@@ -111,10 +111,12 @@ def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
     return rounds
 
 
-def _list_lying_together(scenario: Scenario, *, silent: bool) -> list[frozenset[str]]:
+def _list_colluding(scenario: Scenario, *, silent: bool) -> list[frozenset[str]]:
     """Return the twins that are silent, or else that lie, at the start of each such attack."""
     attacks = [item for item in scenario.attacks if isinstance(item.attack, Silence) == silent]
-    return [list_liars(item for item in attacks if item.is_active(first.at)) for first in attacks]
+    return [
+        list_attackers(item for item in attacks if item.is_active(first.at)) for first in attacks
+    ]
 
 
 def _describe_inputs(neighbours: int, uploads: int) -> str:
@@ -123,28 +125,28 @@ def _describe_inputs(neighbours: int, uploads: int) -> str:
 
 
 def _describe_tolerance(rule: object, neighbours: int, uploads: int) -> str:
-    liars = _count_tolerated(rule, neighbours)
-    count = format_count(liars, "liar") if liars else "no liar"
+    attackers = _count_tolerated(rule, neighbours)
+    count = format_count(attackers, "attacker") if attackers else "no attacker"
     return f"{get_policy_name(rule)} stands {count} of {_describe_inputs(neighbours, uploads)}"
 
 
 def _describe_shortage(rule: RobustAggregator, neighbours: int, uploads: int) -> str:
-    if rule.count_possible_liars(neighbours) < 0:
+    if rule.count_possible_attackers(neighbours) < 0:
         return f"{get_policy_name(rule)} does not work with {_describe_inputs(neighbours, uploads)}"
-    return f"{_describe_tolerance(rule, neighbours, uploads)}, not {rule.liars}"
+    return f"{_describe_tolerance(rule, neighbours, uploads)}, not {rule.attackers}"
 
 
 def _count_tolerated(rule: object, neighbours: int) -> int:
-    return rule.count_tolerated_liars(neighbours) if isinstance(rule, RobustAggregator) else 0
+    return rule.count_tolerated_attackers(neighbours) if isinstance(rule, RobustAggregator) else 0
 
 
-def _warn_of_liars(scenario: Scenario, rounds: Iterable[Senders]) -> Iterator[str]:
-    """Yield a warning for the honest twins that hear more liars than their aggregator stands."""
-    rule, all_liars = scenario.aggregator, list_liars(scenario.attacks)
-    groups = _list_lying_together(scenario, silent=False)
-    worst: dict[str, tuple[int, int]] = {}  # liars, neighbours
+def _warn_of_attackers(scenario: Scenario, rounds: Iterable[Senders]) -> Iterator[str]:
+    """Yield a warning for honest twins with more attackers than their aggregator tolerates."""
+    rule, all_attackers = scenario.aggregator, list_attackers(scenario.attacks)
+    groups = _list_colluding(scenario, silent=False)
+    worst: dict[str, tuple[int, int]] = {}  # attackers, neighbours
     for senders in rounds:
-        for name in senders.keys() - all_liars:
+        for name in senders.keys() - all_attackers:
             count = max((len(senders[name] & group) for group in groups), default=0)
             if count > _count_tolerated(rule, len(senders[name])):
                 worst[name] = max(worst.get(name, (0, 0)), (count, len(senders[name])))
@@ -154,17 +156,17 @@ def _warn_of_liars(scenario: Scenario, rounds: Iterable[Senders]) -> Iterator[st
         if not isinstance(rule, RobustAggregator):
             heard = f"{count} of {_describe_inputs(neighbours, 0)}"
             there = f"there {'is' if count == 1 else 'are'} {heard}"
-            claim = f"{get_policy_name(rule)} is not known to stand liars, and {there}"
+            claim = f"{get_policy_name(rule)} is not known to stand attackers, and {there}"
         yield f"{codes.NOT_ROBUST} {claim}: the attacks may ruin {join_names(names)}"
 
 
 def _warn_of_absences(
     scenario: Scenario, rule: RobustAggregator, rounds: Sequence[Senders]
 ) -> Iterator[str]:
-    needed = rule.count_needed_neighbours(rule.liars)
+    needed = rule.count_needed_neighbours(rule.attackers)
     names = {
         name
-        for silent in _list_lying_together(scenario, silent=True) or [frozenset()]
+        for silent in _list_colluding(scenario, silent=True) or [frozenset()]
         for senders in rounds
         for name in senders.keys() - silent
         if len(senders[name] - silent) < needed
@@ -181,32 +183,36 @@ def _warn_of_cloud(scenario: Scenario, twins: int) -> Iterator[str]:
     if scenario.cloud is None:
         return
     rule = _get_cloud_rule(scenario)
-    liars = max(map(len, _list_lying_together(scenario, silent=False)), default=0)
-    if rule and liars > rule.count_tolerated_liars(twins - 1):
+    attackers = max(map(len, _list_colluding(scenario, silent=False)), default=0)
+    if rule and attackers > rule.count_tolerated_attackers(twins - 1):
         claim = _describe_tolerance(rule, twins - 1, 1)
         yield (
-            f"{codes.NOT_ROBUST} the cloud's {claim}, not {liars}: the attacks may ruin every twin"
+            f"{codes.NOT_ROBUST} the cloud's {claim}, not {attackers}: the attacks may ruin every"
+            " twin"
         )
-    elif not rule and (liars or _get_gossip_rule(scenario)):
+    elif not rule and (attackers or _get_gossip_rule(scenario)):
         yield (
             f"{codes.NOT_ROBUST} the cloud's {get_policy_name(scenario.cloud.coordinator)} is not"
             " known to stand"
-            " liars, and its answer replaces every model: use cloud: robust"
+            " attackers, and its answer replaces every model: use cloud: robust"
         )
 
 
 def _warn_of_false_rounds(scenario: Scenario) -> Iterator[str]:
-    liars = list_liars(item for item in scenario.attacks if isinstance(item.attack, FalseRound))
-    if isinstance(scenario.pace, Synchronous) and len(liars) > scenario.pace.witnesses:
+    attackers = list_attackers(
+        item for item in scenario.attacks if isinstance(item.attack, FalseRound)
+    )
+    if isinstance(scenario.pace, Synchronous) and len(attackers) > scenario.pace.witnesses:
         yield (
-            f"{codes.NOT_ROBUST} {len(liars)} twins claim a false round, and can make others skip"
+            f"{codes.NOT_ROBUST} {len(attackers)} twins claim a false round, and can make others"
+            " skip"
             " theirs: set"
-            f" pace.witnesses to {len(liars)}"
+            f" pace.witnesses to {len(attackers)}"
         )
 
 
 def _warn_of_cut(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]:
-    """Yield a warning if some honest twins reach each other only through liars."""
+    """Yield a warning if some honest twins reach each other only through attackers."""
     graph: nx.Graph[str] = nx.Graph()
     for senders in rounds:
         graph.add_nodes_from(senders)
@@ -214,11 +220,11 @@ def _warn_of_cut(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]
     if scenario.cloud:
         graph.add_edges_from((CLOUD, name) for name in rounds[0])
     before = nx.number_connected_components(graph)
-    graph.remove_nodes_from(list_liars(scenario.attacks))
+    graph.remove_nodes_from(list_attackers(scenario.attacks))
     parts = sorted(sorted(part) for part in nx.connected_components(graph))
     if len(parts) > before:
         listed = " | ".join(join_names(part) for part in parts[:5]) + " | ..." * (len(parts) > 5)
         yield (
-            f"{codes.HONEST_TWINS_DISCONNECTED} the liars cut the honest twins into"
+            f"{codes.HONEST_TWINS_DISCONNECTED} the attackers cut the honest twins into"
             f" {len(parts)} groups: {listed}"
         )

@@ -19,9 +19,9 @@ CHECKED_ROUNDS = 16  # of a graph or partners that change
 MAX_NAMED_TWINS = 8
 
 
-def find_mask_conflicts(scenario: Scenario) -> Iterator[tuple[KeyPath, str, str]]:
+def find_secure_aggregation_conflicts(scenario: Scenario) -> Iterator[tuple[KeyPath, str, str]]:
     """Yield key, problem and fix of each setting that needs or gives away single models."""
-    if scenario.masks is None or scenario.pooled:
+    if scenario.secure_aggregation is None or scenario.pooled:
         return
     if scenario.cloud is not None:
         yield ("cloud",), "the cloud would get every model without masks", _fix("cloud: null")
@@ -46,13 +46,13 @@ def find_mask_conflicts(scenario: Scenario) -> Iterator[tuple[KeyPath, str, str]
         )
         yield ("pace",), problem, _fix("pace: synchronous")
     if scenario.attacks:
-        yield ("attacks",), "scripted liars do not send under masks", _fix("attacks: []")
+        yield ("attacks",), "scripted attackers do not send under masks", _fix("attacks: []")
 
 
 def find_small_neighbourhoods(scenario: Scenario, topology: Topology) -> Iterator[tuple[str, str]]:
     """Yield problem and fix if some twins never have a number of senders that masks allow."""
-    masks = scenario.masks
-    if masks is None or scenario.pooled or isinstance(scenario.partners, NoPartners):
+    secure_aggregation = scenario.secure_aggregation
+    if secure_aggregation is None or scenario.pooled or isinstance(scenario.partners, NoPartners):
         return
     rounds = min(scenario.rounds, CHECKED_ROUNDS)
     settings = ProtocolSettings(
@@ -62,11 +62,11 @@ def find_small_neighbourhoods(scenario: Scenario, topology: Topology) -> Iterato
     most = dict.fromkeys(topology.names, 0)
     for senders, _ in iterate_senders(settings, topology):
         most = {name: max(count, len(senders[name])) for name, count in most.items()}
-    if few := {name: count for name, count in most.items() if count < masks.k}:
+    if few := {name: count for name, count in most.items() if count < secure_aggregation.k}:
         fix = "give them more neighbours or partners, as topology: exponential does"
         if min(few.values()) >= 2:
-            fix += f", or set masks.k: {min(few.values())}"
-        yield f"a sum needs {masks.k} neighbours, but {_list_twins(few)}", fix
+            fix += f", or set secure_aggregation.k: {min(few.values())}"
+        yield f"a sum needs {secure_aggregation.k} neighbours, but {_list_twins(few)}", fix
     if many := {name: count for name, count in most.items() if count > MAX_MEMBERS}:
         problem = f"a sum can have {MAX_MEMBERS} neighbours, but {_list_twins(many)}"
         yield problem, "use fewer, such as partners: {use: random, k: 4}"

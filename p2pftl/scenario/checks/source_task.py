@@ -35,7 +35,13 @@ def prepare_source_scenario(source: Scenario, target: Scenario) -> Scenario:
         source_data = replace(source_data, left_out=target_data.left_out)
         source = replace(source, data=replace(source.data, source=source_data))
     return replace(
-        source, seed=seed, seed_chosen=False, control=False, models="all", variants={}, seeds=()
+        source,
+        seed=seed,
+        seed_chosen=False,
+        local_baseline=False,
+        models="all",
+        variants={},
+        seeds=(),
     )
 
 

@@ -35,8 +35,12 @@ def find_task_conflicts(scenario: Scenario) -> Iterator[Conflict]:
         if _format_value(value) == refused if refused else value != default:
             is_policy = refused and is_dataclass(value)
             yield tuple(key.split(".")), reason, "use another policy" if is_policy else LEAVE_OUT
-    if scenario.fit.augment is not None and scenario.fit.views is not None:
-        yield ("fit", "views"), "`augment` makes new images each time, so none are fixed", LEAVE_OUT
+    if scenario.training.augment is not None and scenario.training.views is not None:
+        yield (
+            ("training", "views"),
+            "`augment` makes new images each time, so none are fixed",
+            LEAVE_OUT,
+        )
     yield from _check_metrics(scenario)
     yield from _check_knowledge(scenario)
     yield from scenario.task.find_conflicts(scenario)

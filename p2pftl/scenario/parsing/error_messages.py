@@ -122,7 +122,7 @@ def make_scenario_error(
 
 
 def format_key_path(path: KeyPath) -> str:
-    """Return a path as the option --set takes it, such as "fit.lr"."""
+    """Return a path as the option --set takes it, such as "training.lr"."""
     return ".".join(str(part) for part in path)
 
 

@@ -14,7 +14,7 @@ from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, parse_yaml
 
 
 def apply_overrides(document: Document, overrides: Sequence[str]) -> Document:
-    """Apply changes such as "fit.lr=0.1" in order.
+    """Apply changes such as "training.lr=0.1" in order.
 
     The value is YAML, with lists and mappings in flow style. Entries of a list are numbered from 0:
     "incidents.0.at=5".
@@ -33,7 +33,7 @@ def apply_overrides(document: Document, overrides: Sequence[str]) -> Document:
                 codes.SYNTAX_ERROR,
                 "must be KEY=VALUE",
                 where=place,
-                fix="for example --set fit.lr=0.01",
+                fix="for example --set training.lr=0.01",
             )
         document = set_value(document, path, parse_yaml(value, "--set", fixed_place=place), place)
     return document

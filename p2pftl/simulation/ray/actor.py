@@ -1,11 +1,11 @@
 """A worker in a Ray actor.
 
-One thread runs the participants; others receive orders and frames, send frames and report to the
-driver.
+One thread runs the participants; others receive orders and messages, send messages and report to
+the driver.
 
-Calls are batched: each brings all orders, frames or news of the last BATCH_DELAY seconds. A frame
-counts as delivered as soon as it is in the actor of its receiver, even while that one fits: the
-receiver gets it before its next step, and its event queue puts all events in order.
+Calls are batched: each brings all orders, messages or news of the last BATCH_DELAY seconds. A
+message counts as delivered as soon as it is in the actor of its receiver, even while that one fits:
+the receiver gets it before its next step, and its event queue puts all events in order.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from p2pftl import codes
 from p2pftl.errors import DataError, P2pftlError
 from p2pftl.params import Vector
 from p2pftl.policy_files import locate_error
-from p2pftl.protocol.event_queue import Message, StepResult
+from p2pftl.protocol.event_queue import Envelope, StepResult
 from p2pftl.protocol.security.keys import PrivateKeys
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.cpu_slots import CpuSlots
@@ -38,9 +38,9 @@ from p2pftl.simulation.worker import AdvanceOrder, ModelQuery, ParticipantBuilde
 T = TypeVar("T")
 MessageId = tuple[str, int]
 
-BATCH_DELAY = 0.004  # seconds that news and frames wait for more of them while a step runs
+BATCH_DELAY = 0.004  # seconds that news and messages wait for more of them while a step runs
 NO_ACTOR = -1  # actor number of a participant whose process has died
-SHORT_FIT_TIME = 0.1  # seconds, see `Worker`
+SHORT_TRAINING_TIME = 0.1  # seconds, see `Worker`
 MAX_INLINE_BYTES = 100_000  # larger payloads go through Ray's object store
 
 
@@ -90,7 +90,7 @@ class ActorNews:
     Attributes:
         run: number of the start that the news belong to
         steps: completed steps
-        received: (receiver, message id) of the frames that have arrived
+        received: (receiver, message id) of the messages that have arrived
         failed: error that ends the run, None without one
     """
 
@@ -148,15 +148,15 @@ class _StagedStore(CheckpointStore):
 
 @dataclass
 class _Outbox:
-    """News, frames and states that wait to be passed on.
+    """News, messages and states that wait to be passed on.
 
     Attributes:
         steps: completed steps, for the next news
-        received: frames that have arrived, for the next news
+        received: messages that have arrived, for the next news
         failed: see `ActorNews`
-        outgoing: (actor number, frame) to send to other actors
-        incoming: frames for the participants here
-        refused: frames of dead senders that must not be received any more
+        outgoing: (actor number, message) to send to other actors
+        incoming: messages for the participants here
+        refused: messages of dead senders that must not be received any more
         states: states to save when the driver knows of `steps`
         reported_states: states to save when the driver asks for more news: it has the last ones
         last_received: `received` of the last news
@@ -166,8 +166,8 @@ class _Outbox:
     steps: list[ActorStep] = field(default_factory=list)
     received: list[tuple[str, MessageId]] = field(default_factory=list)
     failed: ActorFailure | None = None
-    outgoing: list[tuple[int, Message]] = field(default_factory=list)
-    incoming: list[Message] = field(default_factory=list)
+    outgoing: list[tuple[int, Envelope]] = field(default_factory=list)
+    incoming: list[Envelope] = field(default_factory=list)
     refused: set[MessageId] = field(default_factory=set)
     states: dict[str, bytes | memoryview] = field(default_factory=dict)
     reported_states: dict[str, bytes | memoryview] = field(default_factory=dict)
@@ -259,7 +259,7 @@ class WorkerActor:
             with self._change:
                 self._run, self._number, self._outbox, self._version = run, number, _Outbox(), -1
                 self._store = staged = _StagedStore(store.folder, store.every)
-                self._worker = worker = Worker(build_participant, staged, SHORT_FIT_TIME)
+                self._worker = worker = Worker(build_participant, staged, SHORT_TRAINING_TIME)
             worker.add_private_keys(private_keys)
             self.move(moves)
 
@@ -293,7 +293,7 @@ class WorkerActor:
                 self._run, self._number = run, number
                 if self._worker is None:
                     self._store = _StagedStore(store.folder, store.every)
-                    self._worker = Worker(build_participant, self._store, SHORT_FIT_TIME)
+                    self._worker = Worker(build_participant, self._store, SHORT_TRAINING_TIME)
                 worker = self._worker
             worker.add_private_keys(private_keys)
             return _catch_errors(name, lambda: worker.revive(name, incarnation, at))
@@ -308,7 +308,7 @@ class WorkerActor:
                 self._actors.update(moves.actors)
                 self._actor_numbers.update(moves.actor_numbers)
 
-    # ------------------------------------------------------------------ orders, frames, news
+    # ------------------------------------------------------------------ orders, messages, news
 
     def order(self, orders: Iterable[AdvanceOrder], moves: ActorMoves | None = None) -> None:
         """Let participants advance, one after the other."""
@@ -344,38 +344,38 @@ class WorkerActor:
     def _has_news(self) -> bool:
         """Return whether there is something to report now.
 
-        Received frames are not reported while steps wait to begin: the receivers are in this actor,
-        so their own steps would wait behind these.
+        Received messages are not reported while steps wait to begin: the receivers are in this
+        actor, so their own steps would wait behind these.
         """
         outbox = self._outbox
         return bool(outbox.steps or outbox.failed or (outbox.received and not self._waiting))
 
-    def post(self, run: int, messages: Sequence[tuple[Message, int]], *payloads: Any) -> None:
-        """Receive frames.
+    def post(self, run: int, envelopes: Sequence[tuple[Envelope, int]], *payloads: Any) -> None:
+        """Receive messages.
 
         Args:
             run: number of the start that they belong to
-            messages: frames without payload, each with the index of its payload
+            messages: messages without payload, each with the index of its payload
             payloads: their payloads
         """
         with self._change:
             if run != self._run:
                 return
-            for message, index in messages:
-                if message.message_id not in self._outbox.refused:
-                    self._outbox.incoming.append(replace(message, payload=payloads[index]))
-                    self._note_received(message)
+            for envelope, index in envelopes:
+                if envelope.envelope_id not in self._outbox.refused:
+                    self._outbox.incoming.append(replace(envelope, payload=payloads[index]))
+                    self._note_received(envelope)
             self._change.notify_all()
 
     def find_received(self, message_ids: Sequence[MessageId]) -> list[MessageId]:
-        """Return which frames of a dead sender have arrived; refuse the others from now on."""
+        """Return which messages of a dead sender have arrived; refuse the others from now on."""
         with self._change:
             received = {
-                message_id
-                for _, message_id in (*self._outbox.last_received, *self._outbox.received)
+                envelope_id
+                for _, envelope_id in (*self._outbox.last_received, *self._outbox.received)
             }
             self._outbox.refused.update(set(message_ids) - received)
-            return [message_id for message_id in message_ids if message_id in received]
+            return [envelope_id for envelope_id in message_ids if envelope_id in received]
 
     # The next three are called while no participant advances. They do not wait for the worker's
     # thread, which may be computing a long fit.
@@ -427,7 +427,7 @@ class WorkerActor:
     def _run_jobs(self) -> None:
         """Run one job after the other; while there is none, compute fits that have started."""
         while True:
-            fitting = self._worker.next_started_fit if self._worker else ""
+            fitting = self._worker.next_started_training if self._worker else ""
             try:
                 self._jobs.get(block=not fitting)()
             except queue.Empty:
@@ -471,7 +471,7 @@ class WorkerActor:
     def _fit(self, name: str) -> None:
         assert self._worker is not None
         with self._cpu_slots.acquire():
-            self._worker.fit(name)
+            self._worker.train_locally(name)
 
     def _report_failure(self, subject: str, act: Callable[[], T]) -> T | None:
         """Call `act`, and return its result; an error is reported with the next news.
@@ -491,31 +491,31 @@ class WorkerActor:
     def _dispatch_step(self, step: StepResult) -> None:
         """Put the messages of a step where they go, and the step into the next news."""
         numbers = tuple(
-            self._actor_numbers.get(message.receiver, NO_ACTOR) for message in step.messages
+            self._actor_numbers.get(envelope.receiver, NO_ACTOR) for envelope in step.envelopes
         )
-        for number, message in zip(numbers, step.messages, strict=True):
+        for number, envelope in zip(numbers, step.envelopes, strict=True):
             if number == self._number:
-                self._outbox.incoming.append(message)
-                self._note_received(message)
+                self._outbox.incoming.append(envelope)
+                self._note_received(envelope)
             elif number != NO_ACTOR:
-                self._outbox.outgoing.append((number, message))
-        headers = tuple(replace(message, head=b"", payload=None) for message in step.messages)
-        self._outbox.steps.append(ActorStep(replace(step, messages=headers), numbers))
+                self._outbox.outgoing.append((number, envelope))
+        headers = tuple(replace(envelope, head=b"", payload=None) for envelope in step.envelopes)
+        self._outbox.steps.append(ActorStep(replace(step, envelopes=headers), numbers))
 
-    def _note_received(self, message: Message) -> None:
+    def _note_received(self, envelope: Envelope) -> None:
         self._outbox.since = self._outbox.since or time.monotonic()
-        self._outbox.received.append((message.receiver, message.message_id))
+        self._outbox.received.append((envelope.receiver, envelope.envelope_id))
 
     # ------------------------------------------------------------------ the thread that sends
 
     def _send_outgoing(self) -> None:
-        """Send frames to other actors, all frames for one actor in one call."""
+        """Send messages to other actors, all messages for one actor in one call."""
         while True:
             with self._change:
                 self._wait_for_batch(lambda: bool(self._outbox.outgoing))
                 outgoing, self._outbox.outgoing = self._outbox.outgoing, []
                 run, actors = self._run, dict(self._actors)
-            self._report_failure("sending frames", lambda: _send_messages(run, actors, outgoing))  # noqa: B023
+            self._report_failure("sending messages", lambda: _send_messages(run, actors, outgoing))  # noqa: B023
 
     def _wait_for_batch(self, is_ready: Callable[[], bool]) -> None:
         """Wait until `is_ready`, and while steps run up to BATCH_DELAY seconds longer for more."""
@@ -528,19 +528,20 @@ class WorkerActor:
 
 
 def _send_messages(
-    run: int, actors: Mapping[int, Any], outgoing: Sequence[tuple[int, Message]]
+    run: int, actors: Mapping[int, Any], outgoing: Sequence[tuple[int, Envelope]]
 ) -> None:
-    """Send frames to actors; receivers of one large payload share one object of Ray's store."""
+    """Send messages to actors; receivers of one large payload share one object of Ray's store."""
     stored: dict[int, Any] = {}
     for number in sorted({number for number, _ in outgoing}):
-        messages = [message for receiver, message in outgoing if receiver == number]
-        payloads = {id(message.payload): message.payload for message in messages}
+        envelopes = [envelope for receiver, envelope in outgoing if receiver == number]
+        payloads = {id(envelope.payload): envelope.payload for envelope in envelopes}
         for key, payload in payloads.items():
             if payload is not None and payload.nbytes > MAX_INLINE_BYTES and key not in stored:
                 stored[key] = ray.put(payload)
         indices = {key: index for index, key in enumerate(payloads)}
         headers = [
-            (replace(message, payload=None), indices[id(message.payload)]) for message in messages
+            (replace(envelope, payload=None), indices[id(envelope.payload)])
+            for envelope in envelopes
         ]
         actors[number].post.remote(
             run, headers, *(stored.get(key, payload) for key, payload in payloads.items())

@@ -183,7 +183,7 @@ def _parse_machine(node: dict[str, Any]) -> Machine:
 def _choose_object_store_size() -> int | None:
     """Return a quarter of the free memory in bytes, None if that is unknown.
 
-    If the frames on their way need more, Ray writes some to the disk.
+    If the messages on their way need more, Ray writes some to the disk.
     """
     try:
         shared = os.statvfs("/dev/shm")

@@ -1,6 +1,6 @@
 """Runs the participants as Ray actors, one for each worker group.
 
-Frames go directly from actor to actor. The driver gets their headers, their times, and which of
+Messages go directly from actor to actor. The driver gets their headers, their times, and which of
 them have arrived. Actors never wait for each other. At each actor one call waits for news and
 brings new orders, so the driver's work grows with time, not with the number of twins.
 
@@ -46,7 +46,7 @@ from p2pftl.simulation.worker import (
 from p2pftl.terminal_text import format_count
 from p2pftl.world.topology import CLOUD
 
-ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a frame to arrive
+ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a message to arrive
 MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
 
 
@@ -84,8 +84,8 @@ class RaySwarm:
         self._orders: dict[int, list[AdvanceOrder]] = {}
         self._awaited: dict[Any, int] = {}  # reference to the next news -> actor number
         self._reports: list[SwarmReport] = []
-        self._in_flight: dict[MessageId, str] = {}  # frame -> receiver
-        # frames that arrived before their sender reported them
+        self._in_flight: dict[MessageId, str] = {}  # message -> receiver
+        # messages that arrived before their sender reported them
         self._delivered_early: set[MessageId] = set()
         # dead participant -> actor for its revival, None if there is none
         self._replacements: dict[str, int | None] = {}
@@ -369,20 +369,20 @@ class RaySwarm:
             self._reports.append(ParticipantAdvanced(result.step))
             if result.step.done:
                 self._unfinished.discard(result.step.name)
-            for message, actor in zip(result.step.messages, result.actors, strict=True):
-                receiver, message_id = message.receiver, message.message_id
-                if message_id in self._delivered_early:
-                    self._delivered_early.remove(message_id)
-                    self._reports.append(MessageDelivered(receiver, message_id))
+            for envelope, actor in zip(result.step.envelopes, result.actors, strict=True):
+                receiver, envelope_id = envelope.receiver, envelope.envelope_id
+                if envelope_id in self._delivered_early:
+                    self._delivered_early.remove(envelope_id)
+                    self._reports.append(MessageDelivered(receiver, envelope_id))
                 elif self._actor_numbers.get(receiver) != actor:  # it was sent to a dead process
-                    self._reports.append(MessageDelivered(receiver, message_id, lost=True))
+                    self._reports.append(MessageDelivered(receiver, envelope_id, lost=True))
                 else:
-                    self._in_flight[message_id] = receiver
-        for receiver, message_id in news.received:
-            if self._in_flight.pop(message_id, None) is None:
-                self._delivered_early.add(message_id)
+                    self._in_flight[envelope_id] = receiver
+        for receiver, envelope_id in news.received:
+            if self._in_flight.pop(envelope_id, None) is None:
+                self._delivered_early.add(envelope_id)
             else:
-                self._reports.append(MessageDelivered(receiver, message_id))
+                self._reports.append(MessageDelivered(receiver, envelope_id))
 
     def save_checkpoint(self, folder: Path) -> dict[str, str]:
         numbers = sorted(set(self._actor_numbers.values()))
@@ -530,7 +530,8 @@ class RaySwarm:
     def _forget_actor(self, number: int, names: Collection[str]) -> None:
         """Drop everything that is expected from a dead actor.
 
-        Frames to its participants `names` are lost, and frames from them if they have not arrived.
+        Messages to its participants `names` are lost, and messages from them if they have not
+        arrived.
         """
         self._awaited = {ref: other for ref, other in self._awaited.items() if other != number}
         self._orders.pop(number, None)
@@ -539,11 +540,11 @@ class RaySwarm:
         self._delivered_early = {key for key in self._delivered_early if key[0] not in names}
 
     def _find_lost_messages(self, message_ids: Collection[MessageId]) -> None:
-        """Report those frames as lost that have not arrived at the actors of their receivers."""
+        """Report those messages as lost that have not arrived at the actors of their receivers."""
         groups: dict[int, list[MessageId]] = {}
-        for message_id in sorted(message_ids):
-            number = self._actor_numbers.get(self._in_flight[message_id], -1)
-            groups.setdefault(number, []).append(message_id)
+        for envelope_id in sorted(message_ids):
+            number = self._actor_numbers.get(self._in_flight[envelope_id], -1)
+            groups.setdefault(number, []).append(envelope_id)
         for number, group in groups.items():
             try:
                 ref = self._actors[number].actor.find_received.remote(group)
@@ -553,9 +554,9 @@ class RaySwarm:
             self._report_lost([key for key in group if key not in received])
 
     def _report_lost(self, message_ids: Iterable[MessageId]) -> None:
-        for message_id in message_ids:
-            receiver = self._in_flight.pop(message_id)
-            self._reports.append(MessageDelivered(receiver, message_id, lost=True))
+        for envelope_id in message_ids:
+            receiver = self._in_flight.pop(envelope_id)
+            self._reports.append(MessageDelivered(receiver, envelope_id, lost=True))
 
 
 @contextlib.contextmanager

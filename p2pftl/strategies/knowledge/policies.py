@@ -38,12 +38,12 @@ from p2pftl.rng import make_generator
 if TYPE_CHECKING:
     from p2pftl.learning.interfaces import DistillationLoss
 
-PROXY_PREFIX, PROTOTYPES_PREFIX, DISCRIMINANT_PREFIX = "proxy.", "prototypes.", "discriminant."
+PROXY_PREFIX, PROTOTYPES_PREFIX, LDA_PREFIX = "proxy.", "prototypes.", "lda."
 CONTROL_PREFIX, EXPERTS_PREFIX = "control.", "neighbour_experts."
 EXTENSION_PREFIXES = (
     PROXY_PREFIX,
     PROTOTYPES_PREFIX,
-    DISCRIMINANT_PREFIX,
+    LDA_PREFIX,
     CONTROL_PREFIX,
     EXPERTS_PREFIX,
 )
@@ -348,7 +348,7 @@ class StatisticsHead(ParameterExtension, ABC):
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
         classes, width = _last_weight_shape(layout)[:2]
         head = layout.depth - 1
-        names = tuple(DISCRIMINANT_PREFIX + name for name in ("sum", "product", "count"))
+        names = tuple(LDA_PREFIX + name for name in ("sum", "product", "count"))
         return ParameterLayout(
             names,
             get_statistics_shapes(classes, width),
@@ -359,7 +359,7 @@ class StatisticsHead(ParameterExtension, ABC):
 
 
 @dataclass(frozen=True)
-class Discriminant(StatisticsHead):
+class LdaHead(StatisticsHead):
     """Replace the head by a linear classifier that is computed from all twins' embeddings.
 
     So no twin's head prefers the classes that it has many images of. Beside its model a twin sends
@@ -390,7 +390,7 @@ class Discriminant(StatisticsHead):
         return set_head_from_statistics(model, statistics, layout, self.shrink, self.towards)
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
-        own = tuple(name for name in layout.names if name.startswith(DISCRIMINANT_PREFIX))
+        own = tuple(name for name in layout.names if name.startswith(LDA_PREFIX))
         return replace(plan, shared=(*plan.shared, *own))
 
     def equivalent_samples(self, seen: int, held: int) -> int:
@@ -405,17 +405,17 @@ def draw_teacher(student: Student, teachers: Sequence[Teacher]) -> Teacher:
 
 
 @dataclass(frozen=True)
-class ClosedForm(StatisticsHead):
+class Fed3R(StatisticsHead):
     """Fed3R: compute the head once from all twins' embeddings, then train from there.
 
-    See Fani et al. 2024 and, for `discriminant`, Guan et al. 2025 (FedCGS, with equal priors). In
+    See Fani et al. 2024 and, for `lda`, Guan et al. 2025 (FedCGS, with equal priors). In
     the first rounds twins do not train: they compute the embeddings of their images with the
     initial model and share class statistics alone, which add up over twins. The head that follows
     is W = (S + penalty I)^-1 M, S the sum of the outer products of all embeddings and M their sum
     per class. From then on this head is trained and shared as the transfer policy says.
 
     Attributes:
-        solver: `ridge`: ridge regression of the classes; `discriminant`: the linear discriminant
+        solver: `ridge`: ridge regression of the classes; `lda`: the linear discriminant
         penalty: ridge penalty relative to the mean square of the embeddings, or the shrinkage of
             the covariance
         rounds: number of rounds in which only statistics are shared; 1 is enough with a cloud or on
@@ -423,19 +423,19 @@ class ClosedForm(StatisticsHead):
         min_images_per_class: classes with fewer images at a twin are left out of what it sends
     """
 
-    solver: Literal["ridge", "discriminant"] = "ridge"
+    solver: Literal["ridge", "lda"] = "ridge"
     penalty: Annotated[float, Interval(gt=0, le=1)] = 0.01
     rounds: Annotated[int, Ge(1)] = 1
     min_images_per_class: Annotated[int, Ge(1)] = 1
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
-        fit = fit_ridge_regression if self.solver == "ridge" else fit_linear_discriminant
-        return set_head_from_statistics(model, statistics, layout, self.penalty, fit=fit)
+        solve = fit_ridge_regression if self.solver == "ridge" else fit_linear_discriminant
+        return set_head_from_statistics(model, statistics, layout, self.penalty, solve=solve)
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
         if round >= self.rounds:
             return plan
-        own = tuple(name for name in layout.names if name.startswith(DISCRIMINANT_PREFIX))
+        own = tuple(name for name in layout.names if name.startswith(LDA_PREFIX))
         model = strip_extra_layout(layout)
         head = Phase(model.names_in_groups(model.depth - 1), epochs=0)  # computed, not trained
         return TrainingPlan((head,), own)

@@ -29,8 +29,8 @@ class Scaffold:
     Steps go along g_i - c_i + c, where c_i is the mean gradient of the twin's last fit and c the
     mean of all c_i. After K steps from x to y: c_i <- c_i - c + (x - y) / (K lr) (option II; with
     momentum, K counts how far a constant gradient would have moved the model). Twins send c_i
-    beside their model, so frames are twice as large. With a cloud c is the mean over the twins that
-    uploaded, without one that over the neighbourhood.
+    beside their model, so messages are twice as large. With a cloud c is the mean over the twins
+    that uploaded, without one that over the neighbourhood.
     """
 
     share_model = True

@@ -40,7 +40,7 @@ class RobustCloud:
                 fix="allowed: geometric_median, krum, median, multi_krum, trimmed_mean",
             )
 
-    def discount_liars(self, refused: int) -> RobustCloud:
+    def discount_attackers(self, refused: int) -> RobustCloud:
         """Return the coordinator for the uploads that remain after the screen refused some."""
         return RobustCloud(discount_refused(self.rule, refused))
 
@@ -51,7 +51,7 @@ class RobustCloud:
         assert isinstance(rule, RobustAggregator)
         ranges, _ = Counter(uploads[name].ranges for name in sorted(uploads)).most_common(1)[0]
         names = sorted(name for name, upload in uploads.items() if upload.ranges == ranges)
-        if len(names) <= rule.count_needed_neighbours(rule.liars):
+        if len(names) <= rule.count_needed_neighbours(rule.attackers):
             return CoordinatorReply({}, memory)
         weights = np.full(len(names) - 1, 1 / len(names))
         merged, shares = rule.combine([uploads[name].values for name in names], weights)

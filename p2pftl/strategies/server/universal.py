@@ -14,7 +14,7 @@ from p2pftl import codes
 from p2pftl.data.cohort import DataSource, ImageLocation, Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import REGION_SOURCES, Domains, convert_to_grey, domain_of
-from p2pftl.errors import DataError, FrameError
+from p2pftl.errors import DataError, MessageError
 from p2pftl.params import ParameterLayout, Vector, gather_ranges
 from p2pftl.protocol.cloud_interfaces import (
     Coordinator,
@@ -24,7 +24,7 @@ from p2pftl.protocol.cloud_interfaces import (
 )
 from p2pftl.registry import NestedPolicy
 from p2pftl.rng import derive_seed
-from p2pftl.synthetic.sources.thorax import Phantom
+from p2pftl.synthetic.sources.thorax import SyntheticCT
 from p2pftl.tasks.encoder.config import EncoderSpec, Fusion, Masking
 
 if TYPE_CHECKING:  # it brings torch
@@ -36,7 +36,7 @@ _HIDDEN: Mapping[str, Any] = {"key": False}
 
 def make_default_phantoms() -> DataSource:
     """Return phantoms with every kind of lesion; no patient is involved."""
-    return Phantom(task="lesion_type", patients=32)
+    return SyntheticCT(task="lesion_type", patients=32)
 
 
 @dataclass(frozen=True)
@@ -116,10 +116,10 @@ class UniversalFusion:
         """Check that an upload is an encoder and nothing else.
 
         Raises:
-            FrameError: E413 if it is not
+            MessageError: E413 if it is not
         """
         if upload.ranges != layout.ranges(layout.names_in_groups(0, layout.depth - 2)):
-            raise FrameError(codes.MODEL_MISMATCH, "something other than an encoder")
+            raise MessageError(codes.MODEL_MISMATCH, "something other than an encoder")
 
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory

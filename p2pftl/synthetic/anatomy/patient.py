@@ -38,7 +38,7 @@ Mask = npt.NDArray[np.bool_]
 StructureMask = npt.NDArray[np.uint8]
 
 
-class PhantomPatient:
+class SyntheticPatient:
     """The thorax of one patient, which depends on `seed` and `pathology` only.
 
     Coordinates are in mm: x to the right of the image (left of the patient), y to the back, z from

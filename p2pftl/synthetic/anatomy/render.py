@@ -95,9 +95,9 @@ def render_in_parallel(requests: Sequence[RenderRequest]) -> Iterator[RenderedSl
 def render_patient(request: RenderRequest) -> RenderedSlices:
     """Render one request in this process."""
     # imported here, as it takes scipy, which the process that sends requests does not need
-    from p2pftl.synthetic.anatomy.patient import PhantomPatient
+    from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 
-    patient = PhantomPatient(request.seed, request.pathology, request.size, kvp=request.kvp)
+    patient = SyntheticPatient(request.seed, request.pathology, request.size, kvp=request.kvp)
     levels = patient.choose_levels(request.slices)
     hu = np.stack([patient.render_slice(z, request.thickness)[0] for z in levels])
     return RenderedSlices(hu, tuple(levels), patient.pixel_mm, patient.build.sex, patient.build.age)

@@ -1,4 +1,4 @@
-"""Synthetic lesions with exact boxes, in CT or chest radiographs (data source `phantom_boxes`).
+"""Synthetic lesions with exact boxes, in CT or chest radiographs (data source `synthetic_boxes`).
 
 This module also runs as a separate process with one thread, which renders the patients that it
 reads from standard input. So the images of a patient are always the same.
@@ -29,7 +29,7 @@ from p2pftl.rng import derive_seed, make_generator
 from p2pftl.synthetic.sources.case_rendering import render_cases, serve_cases
 from p2pftl.synthetic.sources.thorax import (
     TASK_CLASSES,
-    PhantomTask,
+    SyntheticTask,
     assign_scanners,
     choose_pathology,
     draw_labels,
@@ -39,7 +39,7 @@ from p2pftl.synthetic.sources.thorax import (
 
 if TYPE_CHECKING:
     from p2pftl.synthetic.anatomy.lesions import Pathology
-    from p2pftl.synthetic.anatomy.patient import PhantomPatient
+    from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 
 VERSION = "2"  # part of the file names in the cache; raise it when anatomy, physics or boxes change
 # smaller findings (5 mm across in a slice, 7 mm in the volume) get no box
@@ -52,7 +52,7 @@ View = Literal["ct", "radiograph"]
 
 
 @dataclass(frozen=True)
-class PhantomBoxes(DataSource):
+class SyntheticBoxes(DataSource):
     """Synthetic lesions with boxes computed from the lesion masks, stored in a cache folder.
 
     Connected parts of a lesion mask are one finding. Findings below 20 mm2 in a slice, or 200 mm3
@@ -69,7 +69,7 @@ class PhantomBoxes(DataSource):
         cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
     """
 
-    task: PhantomTask = "nodule"
+    task: SyntheticTask = "nodule"
     patients: Annotated[int, Interval(ge=4, le=100_000)] = 40
     slices: Annotated[int, Interval(ge=1, le=64)] = 2
     size: Annotated[int, Interval(ge=64, le=512)] = 256
@@ -147,9 +147,9 @@ class PhantomBoxes(DataSource):
             kinds=tuple(kinds),
         )
 
-    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> PhantomCase:
+    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> SyntheticCase:
         """Return the description of one patient's images from one scanner."""
-        return PhantomCase(
+        return SyntheticCase(
             seed=derive_seed(seed, "phantom", "patient", sample.patient),
             pathology=choose_pathology(self.task, sample, seed),
             view=self.view,
@@ -168,7 +168,7 @@ class PhantomBoxes(DataSource):
 
 
 @dataclass(frozen=True)
-class PhantomCase:
+class SyntheticCase:
     """Description of one patient's images from one scanner.
 
     Attributes:
@@ -218,18 +218,18 @@ class CaseImages:
     pixel_mm: float
 
 
-def render_case(case: PhantomCase) -> CaseImages:
+def render_case(case: SyntheticCase) -> CaseImages:
     """Render one case in this process."""
     # imported here, as it takes scipy, which list_samples() does not need
-    from p2pftl.synthetic.anatomy.patient import PhantomPatient
+    from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 
-    patient = PhantomPatient(case.seed, case.pathology, case.size, kvp=case.scanner.kvp)
+    patient = SyntheticPatient(case.seed, case.pathology, case.size, kvp=case.scanner.kvp)
     if case.view == "ct":
         return _render_ct_slices(case, patient)
     return _render_radiograph(case, patient)
 
 
-def _render_ct_slices(case: PhantomCase, patient: PhantomPatient) -> CaseImages:
+def _render_ct_slices(case: SyntheticCase, patient: SyntheticPatient) -> CaseImages:
     """Render slices through the lesions and simulate their acquisition."""
     from p2pftl.synthetic.acquisition import simulate_acquisition
 
@@ -248,7 +248,7 @@ def _render_ct_slices(case: PhantomCase, patient: PhantomPatient) -> CaseImages:
     return CaseImages(acquired.hu.numpy(), boxes, patient.pixel_mm)
 
 
-def _render_radiograph(case: PhantomCase, patient: PhantomPatient) -> CaseImages:
+def _render_radiograph(case: SyntheticCase, patient: SyntheticPatient) -> CaseImages:
     """Render a parallel projection from front to back, patient upright, bone white.
 
     Attenuation follows the Beer-Lambert law at one effective energy.
@@ -275,7 +275,7 @@ def _render_radiograph(case: PhantomCase, patient: PhantomPatient) -> CaseImages
     return CaseImages(grey[None], (boxes,), patient.pixel_mm)
 
 
-def _compute_air_photons(case: PhantomCase, patient: PhantomPatient) -> float:
+def _compute_air_photons(case: SyntheticCase, patient: SyntheticPatient) -> float:
     """Return the photons per pixel without a patient."""
     from p2pftl.synthetic.acquisition import PHOTONS, TUBE_KV
 
@@ -305,7 +305,7 @@ def _read_cached_image(
 
 def _render_to_file(path: Path, case: dict[str, Any]) -> None:
     scanner = Scanner.from_json(case.pop("scanner"))
-    _write_case(path, render_case(PhantomCase(**case, scanner=scanner)))
+    _write_case(path, render_case(SyntheticCase(**case, scanner=scanner)))
 
 
 def _write_case(path: Path, images: CaseImages) -> None:

@@ -1,4 +1,4 @@
-"""Synthetic thorax CT with the emphysema index of each slice (data source `phantom_emphysema`)."""
+"""Synthetic thorax CT with the emphysema index of each slice (source `synthetic_emphysema`)."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from p2pftl.data.cohort import (
     stack_targets,
 )
 from p2pftl.data.scanner import Scanner
-from p2pftl.synthetic.sources.thorax import Phantom, PhantomTask, map_shards
+from p2pftl.synthetic.sources.thorax import SyntheticCT, SyntheticTask, map_shards
 
 if TYPE_CHECKING:
     from p2pftl.synthetic.anatomy.lesions import Pathology
 
 
 @dataclass(frozen=True)
-class PhantomEmphysema(Phantom):
+class SyntheticEmphysema(SyntheticCT):
     """Synthetic upper lungs with emphysema from none to severe, for `task: regression`.
 
     The value of a slice is its emphysema index in %, measured in the patient's first study. Studies
@@ -40,7 +40,7 @@ class PhantomEmphysema(Phantom):
         targets: not a key of the file
     """
 
-    task: PhantomTask = field(default="ggo", metadata={"key": False})
+    task: SyntheticTask = field(default="ggo", metadata={"key": False})
     window: Window = (-850.0, 400.0)
     targets: tuple[str, ...] = field(default=("emphysema_index",), metadata={"key": False})
 

@@ -1,4 +1,4 @@
-"""Slices of synthetic thorax volumes, with what each shows (data source `phantom_slices`)."""
+"""Slices of synthetic thorax volumes, with what each shows (data source `synthetic_slices`)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from p2pftl.synthetic.anatomy.outlines import STRUCTURES
 from p2pftl.synthetic.sources.volumes import (
     FOV_MM,
     LesionKind,
-    PhantomVolumes,
+    SyntheticVolumes,
     decode_contours,
     read_cached_volume,
 )
@@ -39,7 +39,7 @@ MIN_AREA_MM2 = 100.0  # a slice that shows less of a structure counts as one wit
 
 
 @dataclass(frozen=True)
-class PhantomSlices(DataSource):
+class SyntheticSlices(DataSource):
     """Slices of synthetic thorax CT, with values for `task: multilabel` or `regression`.
 
     Attributes:
@@ -128,8 +128,8 @@ class PhantomSlices(DataSource):
         )
 
     @property
-    def _volumes(self) -> PhantomVolumes:
-        return PhantomVolumes(
+    def _volumes(self) -> SyntheticVolumes:
+        return SyntheticVolumes(
             self.patients,
             self.slices,
             self.size,
@@ -145,7 +145,7 @@ def _get_targets(names: Sequence[Target], volume: Sample, index: int) -> tuple[f
 
     Args:
         names: names of the targets
-        volume: the volume, as `PhantomVolumes` describes it
+        volume: the volume, as `SyntheticVolumes` describes it
         index: number of the slice
     """
     areas = dict(zip(STRUCTURES, _measure_areas(volume.file)[index], strict=True))

@@ -1,4 +1,4 @@
-"""Synthetic thorax CT, scanned by the simulated scanner of each twin (data source `phantom`)."""
+"""Synthetic thorax CT, scanned by the simulated scanner of each twin (source `synthetic_ct`)."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ if TYPE_CHECKING:  # it imports scipy, which list_samples() does not need
 # part of the folder names in the cache; raise it when anatomy, scanner model or file format change
 VERSION = "4"
 
-PhantomTask = Literal["ggo", "nodule", "consolidation", "opacity", "opacity_type", "lesion_type"]
-TASK_CLASSES: dict[PhantomTask, tuple[str, ...]] = {
+SyntheticTask = Literal["ggo", "nodule", "consolidation", "opacity", "opacity_type", "lesion_type"]
+TASK_CLASSES: dict[SyntheticTask, tuple[str, ...]] = {
     "ggo": ("normal", "ggo"),
     "nodule": ("normal", "nodule"),
     "consolidation": ("normal", "consolidation"),
@@ -62,7 +62,7 @@ COMMON_TEST = ""
 
 
 @dataclass(frozen=True)
-class Phantom(DataSource):
+class SyntheticCT(DataSource):
     """Synthetic thorax CT, stored as DICOM series in a cache folder.
 
     Attributes:
@@ -76,7 +76,7 @@ class Phantom(DataSource):
         cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
     """
 
-    task: PhantomTask = "ggo"
+    task: SyntheticTask = "ggo"
     patients: Annotated[int, Interval(ge=4, le=100_000)] = 40
     slices: Annotated[int, Interval(ge=1, le=64)] = 2
     size: Literal[128, 256] = 128
@@ -209,7 +209,7 @@ class Phantom(DataSource):
         return PhantomSeries(sample.patient, request, scanner, folder)
 
 
-def draw_labels(task: PhantomTask, patients: int, seed: int) -> list[int]:
+def draw_labels(task: SyntheticTask, patients: int, seed: int) -> list[int]:
     """Return the label of each patient; all classes are equally frequent.
 
     Raises:
@@ -227,7 +227,7 @@ def draw_labels(task: PhantomTask, patients: int, seed: int) -> list[int]:
     return [int(label) for label in make_generator(seed, "phantom", "labels").permutation(labels)]
 
 
-def choose_pathology(task: PhantomTask, sample: Sample, seed: int) -> Pathology:
+def choose_pathology(task: SyntheticTask, sample: Sample, seed: int) -> Pathology:
     """Return the pathology of the sample's class; an opacity is one of three at random."""
     name = TASK_CLASSES[task][sample.label]
     if name == "opacity":

@@ -1,4 +1,4 @@
-"""Synthetic thorax volumes with exact masks (data source `phantom_volumes`).
+"""Synthetic thorax volumes with exact masks (data source `synthetic_volumes`).
 
 This module also runs as a separate process, which renders volumes.
 """
@@ -43,7 +43,7 @@ LesionKind = Literal["ggo", "consolidation", "mixed", "nodule"]
 
 
 @dataclass(frozen=True)
-class PhantomVolumes(DataSource):
+class SyntheticVolumes(DataSource):
     """Synthetic thorax CT with the masks of five structures, stored in a cache folder.
 
     The structures are lungs, lesions, heart, liver and spleen. Every patient has lesions, and the
@@ -233,9 +233,9 @@ def render_volume(case: VolumeCase) -> tuple[Volume, StructureMask]:
     """Render one case in this process: the acquired volume, and the masks of the true anatomy."""
     # imported here, as they take scipy and torch, which list_samples() does not need
     from p2pftl.synthetic.acquisition import simulate_acquisition
-    from p2pftl.synthetic.anatomy.patient import PhantomPatient
+    from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 
-    patient = PhantomPatient(case.seed, case.lesions, case.size, FOV_MM, kvp=case.scanner.kvp)
+    patient = SyntheticPatient(case.seed, case.lesions, case.size, FOV_MM, kvp=case.scanner.kvp)
     step = HEIGHT_MM / case.slices
     levels = [patient.build.lung_mm - (k + 0.5) * step for k in range(case.slices)]
     slices = [patient.render_structures(z, case.scanner.slice_mm) for z in levels]

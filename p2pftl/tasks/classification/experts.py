@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.functional import pad, scaled_dot_product_attention
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState, Teacher
 from p2pftl.learning.training import compute_class_loss
 from p2pftl.params import Vector
 from p2pftl.rng import derive_seed
@@ -59,21 +59,21 @@ MIXTURES = {"attention": attend_to_experts, "linear": mix_experts}
 class ExpertsTask(ExtendedParametersTask[Experts]):
     """The vector is [model | heads of neighbours | gate | a number for the sender of each head]."""
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train the model, keep the heads of `teachers`, then train the gate.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
-        fit = self.fit_model_only(vector, round, data, optimizer_state)
-        vector = fit.vector.copy()
+        training = self.train_model_only(vector, round, data, optimizer_state)
+        vector = training.vector.copy()
         for teacher in teachers:
             self._keep_head(vector, teacher)
         cohort = self.task.cohort("train", data)
@@ -87,7 +87,7 @@ class ExpertsTask(ExtendedParametersTask[Experts]):
             optimizer.step()
         _, stored_gate, _ = self._view_experts(vector)
         stored_gate[: len(gate)] = gate.detach().numpy()
-        return replace(fit, vector=vector)
+        return replace(training, vector=vector)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the mixture."""

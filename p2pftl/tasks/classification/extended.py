@@ -11,7 +11,12 @@ from torch import Tensor
 
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.distillation.interfaces import ParameterExtension
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, RoundWorkload
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    RoundWorkload,
+)
 from p2pftl.params import ParameterLayout, Vector
 from p2pftl.tasks.classification.task import ClassificationTask
 
@@ -63,18 +68,18 @@ class ExtendedParametersTask(Generic[P]):
         size = self.task.layout.size
         return vector[:size], vector[size:]
 
-    def fit_model_only(
+    def train_model_only(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train the model without the policy, and leave the policy's parameters as they are.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
         model_vector, policy_vector = self.split_vector(vector)
-        fit = self.task.fit(model_vector, round, data, optimizer_state)
+        training = self.task.train_locally(model_vector, round, data, optimizer_state)
         return replace(
-            fit,
-            vector=np.concatenate((fit.vector, policy_vector)),
-            trained_fraction=fit.trained_fraction * len(model_vector) / len(vector),
+            training,
+            vector=np.concatenate((training.vector, policy_vector)),
+            trained_fraction=training.trained_fraction * len(model_vector) / len(vector),
         )

@@ -15,8 +15,8 @@ from p2pftl.params import ParameterLayout
 from p2pftl.rng import derive_seed
 from p2pftl.strategies.knowledge.experts import Experts
 from p2pftl.strategies.knowledge.policies import (
-    ClosedForm,
-    Discriminant,
+    Fed3R,
+    LdaHead,
     Prototypes,
     Proxy,
     extend_layout,
@@ -147,10 +147,10 @@ def _extend_task(task: ClassificationTask, setup: TwinSetup) -> Task:
         from p2pftl.tasks.classification.prototypes import PrototypeTask
 
         return PrototypeTask(task, policy, layout)
-    if isinstance(policy, ClosedForm):
-        from p2pftl.tasks.classification.closed_form import ClosedFormTask
+    if isinstance(policy, Fed3R):
+        from p2pftl.tasks.classification.fed3r import Fed3RTask
 
-        return ClosedFormTask(task, policy, layout)
+        return Fed3RTask(task, policy, layout)
     if isinstance(policy, Experts):
         from p2pftl.tasks.classification.experts import ExpertsTask
 
@@ -159,8 +159,8 @@ def _extend_task(task: ClassificationTask, setup: TwinSetup) -> Task:
         from p2pftl.tasks.classification.scaffold import ScaffoldTask
 
         return ScaffoldTask(task, policy, layout)
-    if isinstance(policy, Discriminant):
-        from p2pftl.tasks.classification.discriminant import DiscriminantTask
+    if isinstance(policy, LdaHead):
+        from p2pftl.tasks.classification.lda import LdaTask
 
-        return DiscriminantTask(task, policy, layout)
+        return LdaTask(task, policy, layout)
     return task

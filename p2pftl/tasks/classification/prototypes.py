@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.learning.distillation.losses import fit_with_distillation
+from p2pftl.learning.distillation.losses import train_with_distillation
 from p2pftl.learning.distillation.prototypes import sum_class_embeddings
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState, Teacher
 from p2pftl.params import Vector, count_elements
 from p2pftl.strategies.knowledge.policies import Prototypes
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
@@ -25,29 +25,29 @@ class PrototypeTask(ExtendedParametersTask[Prototypes]):
     The sums and counts are 0 at first: no class has a prototype yet.
     """
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train with the merged prototypes in `vector`, and replace them by the twin's own.
 
         `teachers` are ignored. While a twin adapts to a changed scanner, it does not use the
         prototypes and leaves them as they are.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
         if data.adapt:
-            return self.fit_model_only(vector, round, data, optimizer_state)
+            return self.train_model_only(vector, round, data, optimizer_state)
         task = self.task
         model_vector, merged_sums = self.split_vector(vector)
         student = task.make_student(model_vector, round, data, task.model)
         prototypes = Teacher(task.name, merged_sums, 1.0, len(student.cohort))
-        fit = fit_with_distillation(
+        training = train_with_distillation(
             student,
             self.policy.build_loss(student, [prototypes]),
             task.training_plan(round, data),
@@ -55,13 +55,13 @@ class PrototypeTask(ExtendedParametersTask[Prototypes]):
             optimizer_state,
         )
         own_sums = sum_class_embeddings(
-            task.model, fit.vector, student.cohort, self.policy.min_images_per_class
+            task.model, training.vector, student.cohort, self.policy.min_images_per_class
         )
-        return FitResult(
-            np.concatenate((fit.vector, own_sums)),
-            fit.loss,
-            fit.samples,
-            fit.steps,
-            count_elements(task.layout.ranges(fit.trained)) / self.layout.size,
-            fit.optimizer_state,
+        return LocalTrainingResult(
+            np.concatenate((training.vector, own_sums)),
+            training.loss,
+            training.samples,
+            training.steps,
+            count_elements(task.layout.ranges(training.trained)) / self.layout.size,
+            training.optimizer_state,
         )

@@ -11,8 +11,14 @@ from dataclasses import dataclass
 import numpy as np
 
 from p2pftl import codes
-from p2pftl.learning.distillation.losses import PeerModel, fit_with_distillation
-from p2pftl.learning.interfaces import CurrentData, FitDiverged, FitResult, OptimizerState, Teacher
+from p2pftl.learning.distillation.losses import PeerModel, train_with_distillation
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    Teacher,
+    TrainingDiverged,
+)
 from p2pftl.learning.networks.models import Model
 from p2pftl.params import Vector, count_elements
 from p2pftl.strategies.knowledge.policies import Proxy
@@ -36,24 +42,24 @@ class ProxyTask(ExtendedParametersTask[Proxy]):
     def initial_parameters(self) -> Vector:
         return np.concatenate((self.task.initial_parameters(), self.initial_proxy))
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train the private model and the proxy, each on the other's predictions.
 
         `teachers` are ignored: the received proxies were merged into the twin's proxy already.
         While a twin adapts to a changed scanner, only the private model is trained.
 
         Raises:
-            FitDiverged: E340, if one of the two models diverged
+            TrainingDiverged: E340, if one of the two models diverged
         """
         if data.adapt:
-            return self.fit_model_only(vector, round, data, optimizer_state)
+            return self.train_model_only(vector, round, data, optimizer_state)
         task = self.task
         model_vector, proxy_vector = self.split_vector(vector)
         student = task.make_student(model_vector, round, data, self.proxy_model)
@@ -61,7 +67,7 @@ class ProxyTask(ExtendedParametersTask[Proxy]):
         loss = self.policy.build_loss(student, [proxy])
         assert isinstance(loss, PeerModel)
         plan = task.training_plan(round, data)
-        fit = fit_with_distillation(
+        training = train_with_distillation(
             student,
             loss,
             plan,
@@ -70,18 +76,18 @@ class ProxyTask(ExtendedParametersTask[Proxy]):
         )
         proxy_vector = loss.peer_vector
         if not np.isfinite(proxy_vector).all():
-            raise FitDiverged(
+            raise TrainingDiverged(
                 codes.TRAINING_DIVERGED,
                 f"{task.name}, round {round}: the proxy diverged",
                 fix="lower the learning rate",
             )
         phases = self.policy.extend_plan(plan, self.layout, round).phases
         trained = {name for phase in phases for name in phase.trained}
-        return FitResult(
-            np.concatenate((fit.vector, proxy_vector)),
-            fit.loss,
-            fit.samples,
-            fit.steps,
+        return LocalTrainingResult(
+            np.concatenate((training.vector, proxy_vector)),
+            training.loss,
+            training.samples,
+            training.steps,
             count_elements(self.layout.ranges(trained)) / self.layout.size,
-            fit.optimizer_state,
+            training.optimizer_state,
         )

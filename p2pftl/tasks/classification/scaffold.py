@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.learning.distillation.losses import fit_with_distillation
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
+from p2pftl.learning.distillation.losses import train_with_distillation
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState, Teacher
 from p2pftl.params import Vector, count_elements, gather_ranges, scatter_ranges
 from p2pftl.strategies.knowledge.scaffold import Scaffold, sum_step_lengths
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
@@ -18,44 +18,46 @@ from p2pftl.tasks.classification.extended import ExtendedParametersTask
 class ScaffoldTask(ExtendedParametersTask[Scaffold]):
     """The vector is [model | c_i | c]; the last part is c_i when it is sent, c after a merge."""
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train with corrected gradients, and renew c_i.
 
         `teachers` are ignored. While a twin adapts to a changed scanner, it trains without
         correction.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
         if data.adapt:
-            return self.fit_model_only(vector, round, data, optimizer_state)
+            return self.train_model_only(vector, round, data, optimizer_state)
         task = self.task
         start, controls = self.split_vector(vector)
         own, mean = np.split(controls, 2)
         student = task.make_student(start, round, data, task.model)
         correction = Teacher(task.name, mean - own, 1.0, len(student.cohort))
-        fit = fit_with_distillation(
+        training = train_with_distillation(
             student,
             self.policy.build_loss(student, [correction]),
             task.training_plan(round, data),
             task.transfer,
             optimizer_state,
         )
-        trained = task.layout.ranges(set(fit.trained) - task.model.statistics)
-        gradient = (start - fit.vector) / np.float32(sum_step_lengths(student.recipe, fit.steps))
+        trained = task.layout.ranges(set(training.trained) - task.model.statistics)
+        gradient = (start - training.vector) / np.float32(
+            sum_step_lengths(student.recipe, training.steps)
+        )
         own = scatter_ranges(own, trained, gather_ranges(own - mean + gradient, trained))
-        return FitResult(
-            np.concatenate((fit.vector, own, own)),
-            fit.loss,
-            fit.samples,
-            fit.steps,
-            count_elements(task.layout.ranges(fit.trained)) / self.layout.size,
-            fit.optimizer_state,
+        return LocalTrainingResult(
+            np.concatenate((training.vector, own, own)),
+            training.loss,
+            training.samples,
+            training.steps,
+            count_elements(task.layout.ranges(training.trained)) / self.layout.size,
+            training.optimizer_state,
         )

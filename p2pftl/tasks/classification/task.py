@@ -22,13 +22,13 @@ from p2pftl.learning.batched_heads import (
 from p2pftl.learning.batching import split_into_batches
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.learning.distillation.losses import compute_embeddings, fit_with_teachers
+from p2pftl.learning.distillation.losses import compute_embeddings, train_with_teachers
 from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
 from p2pftl.learning.interfaces import (
     CurrentData,
-    FitResult,
+    LocalTrainingResult,
     OptimizerState,
-    PendingFit,
+    PendingTraining,
     Teacher,
 )
 from p2pftl.learning.metrics import flatten_score, iterate_logits, score_logits
@@ -38,7 +38,7 @@ from p2pftl.learning.training import (
     compute_log_priors,
     iterate_head_batches,
 )
-from p2pftl.learning.training_loop import FitKey, count_frozen_groups
+from p2pftl.learning.training_loop import TrainingKey, count_frozen_groups
 from p2pftl.learning.transfer import Transfer
 from p2pftl.metrics import ImageMetric
 from p2pftl.params import Vector
@@ -70,38 +70,38 @@ class ClassificationTask(LocalTask):
     peer_model: Model | None = None
     extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
     own_test_rows: tuple[int, ...] = field(default=(), kw_only=True)
-    _precomputed: dict[int, tuple[PendingFit, FitResult]] = field(
+    _precomputed: dict[int, tuple[PendingTraining, LocalTrainingResult]] = field(
         default_factory=dict, compare=False, repr=False
     )
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train on the current data.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
         precomputed = self._pop_precomputed(vector, round, data)
         if precomputed is not None:
             return precomputed
         if not teachers or self.knowledge is None or self.peer_model is None:
-            return super().fit(vector, round, data, optimizer_state)
+            return super().train_locally(vector, round, data, optimizer_state)
         student = self.make_student(vector, round, data, self.peer_model)
         plan = self.training_plan(round, data)
-        return self.summarise_fit(
-            fit_with_teachers(
+        return self.summarise_training(
+            train_with_teachers(
                 student, teachers, self.knowledge, plan, self.transfer, optimizer_state
             )
         )
 
     def make_objective(
-        self, cohort: Cohort, recipe: Recipe, key: FitKey
+        self, cohort: Cohort, recipe: Recipe, key: TrainingKey
     ) -> ClassificationObjective:
         return ClassificationObjective(self.model, cohort, recipe, key, self.features)
 
@@ -184,8 +184,8 @@ class ClassificationTask(LocalTask):
         """Whether the scenario asks for `precompute_fits`."""
         return self.model.compute.batch_heads
 
-    def precompute_fits(self, pending: Iterable[PendingFit]) -> set[str]:
-        """Compute fits of many twins together where that is faster, and keep them for `fit`.
+    def precompute_fits(self, pending: Iterable[PendingTraining]) -> set[str]:
+        """Compute fits of many twins together where that is faster, and keep them for `training`.
 
         Args:
             pending: the next fits of twins in this process
@@ -193,22 +193,22 @@ class ClassificationTask(LocalTask):
         Returns:
             Names of the twins whose fits are computed.
         """
-        fits_by_kind: dict[Hashable, list[tuple[ClassificationTask, PendingFit]]] = {}
-        for fit in pending:
-            task = fit.task
+        fits_by_kind: dict[Hashable, list[tuple[ClassificationTask, PendingTraining]]] = {}
+        for training in pending:
+            task = training.task
             if (
                 isinstance(task, ClassificationTask)
                 and task.model is self.model
-                and task._trains_head_only(fit)
+                and task._trains_head_only(training)
             ):
-                cohort = task.cohort("train", fit.data)
+                cohort = task.cohort("train", training.data)
                 kind = (
-                    task.recipe.at_round(fit.round),
+                    task.recipe.at_round(training.round),
                     len(split_into_batches(len(cohort), task.recipe.batch)),
                     cohort.pixels.shape[1:],
                 )
-                head = fit.vector[self._body_size :].copy()
-                fits_by_kind.setdefault(kind, []).append((task, replace(fit, vector=head)))
+                head = training.vector[self._body_size :].copy()
+                fits_by_kind.setdefault(kind, []).append((task, replace(training, vector=head)))
         names: set[str] = set()
         for fits in fits_by_kind.values():
             for start in range(0, len(fits), MAX_BATCHED_TWINS):
@@ -217,23 +217,25 @@ class ClassificationTask(LocalTask):
                     names.update(self._fit_group(group))
         return names
 
-    def _pop_precomputed(self, vector: Vector, round: int, data: CurrentData) -> FitResult | None:
+    def _pop_precomputed(
+        self, vector: Vector, round: int, data: CurrentData
+    ) -> LocalTrainingResult | None:
         """Return the fit that `precompute_fits` kept, if it had the same input."""
         if round not in self._precomputed:
             return None
-        pending, fit = self._precomputed.pop(round)
+        pending, training = self._precomputed.pop(round)
         body, head = vector[: self._body_size], vector[self._body_size :]
         if pending.data != data or not np.array_equal(pending.vector, head):
             return None
-        return replace(fit, vector=np.concatenate((body, fit.vector)))
+        return replace(training, vector=np.concatenate((body, training.vector)))
 
-    def _trains_head_only(self, fit: PendingFit) -> bool:
-        """Return whether `fit` can be computed together with others.
+    def _trains_head_only(self, training: PendingTraining) -> bool:
+        """Return whether `training` can be computed together with others.
 
         It can if it trains nothing but the head, on cached features of the common start, with plain
         cross-entropy and a new optimizer.
         """
-        phase, *further_phases = self.training_plan(fit.round, fit.data).phases
+        phase, *further_phases = self.training_plan(training.round, training.data).phases
         if (
             further_phases
             or phase.trained != self.layout.names_in_groups(self.layout.depth - 1)
@@ -250,22 +252,22 @@ class ClassificationTask(LocalTask):
         # without fixed views, random shifts and flips change the features in every epoch
         if recipe.augment or (recipe.views is None and (recipe.shift or recipe.flip)):
             return False
-        if self.features is None or len(self.cohort("train", fit.data)) == 0:
+        if self.features is None or len(self.cohort("train", training.data)) == 0:
             return False
         body_size = self._body_size
-        return np.array_equal(fit.vector[:body_size], self.start[:body_size]) and can_batch_heads(
-            self.model
-        )
+        return np.array_equal(
+            training.vector[:body_size], self.start[:body_size]
+        ) and can_batch_heads(self.model)
 
     @property
     def _body_size(self) -> int:
         """Number of elements in front of the head."""
         return self.layout.ranges(self.layout.names_in_groups(self.layout.depth - 1))[0][0]
 
-    def _fit_group(self, group: list[tuple[ClassificationTask, PendingFit]]) -> Iterator[str]:
+    def _fit_group(self, group: list[tuple[ClassificationTask, PendingTraining]]) -> Iterator[str]:
         """Fit heads with the same recipe and number of steps; yield the twins whose fits are kept.
 
-        A fit that diverged is not kept: `fit` computes it again and reports the error.
+        A fit that diverged is not kept: `training` computes it again and reports the error.
         """
         self.model.load(self.start)
         self.model.freeze()
@@ -277,12 +279,12 @@ class ClassificationTask(LocalTask):
             batches,
             first_task.recipe.at_round(first_pending.round),
         )
-        for (task, pending), fit in zip(group, fits, strict=True):
-            if math.isfinite(fit.loss) and np.isfinite(fit.vector).all():
-                task._precomputed[pending.round] = pending, fit
+        for (task, pending), training in zip(group, fits, strict=True):
+            if math.isfinite(training.loss) and np.isfinite(training.vector).all():
+                task._precomputed[pending.round] = pending, training
                 yield task.name
 
-    def _head_batches(self, pending: PendingFit) -> Iterator[tuple[Tensor, Tensor]]:
+    def _head_batches(self, pending: PendingTraining) -> Iterator[tuple[Tensor, Tensor]]:
         assert self.features is not None
         return iterate_head_batches(
             self.model,

@@ -46,9 +46,9 @@ class Detection(DetectorSpec, TaskPolicy):
         "arrivals": "new studies have no boxes, which a detector needs",
         "compute.precision=bf16": "a detector is computed in 32 bits",
         "compute.device=cuda": "a detector is computed on the CPU",
-        "fit.views": "a detector shifts each image anew every time, so there are no fixed views",
-        "fit.loss": "a detector has its own losses",
-        "fit.augment": "a detector has its own augmentation",
+        "training.views": "a detector shifts images anew every time, so there are no fixed views",
+        "training.loss": "a detector has its own losses",
+        "training.augment": "a detector has its own augmentation",
     }
 
     def describe_network(self) -> str:

@@ -14,7 +14,7 @@ from p2pftl.data.boxes import BoxCohort
 from p2pftl.learning.augmentation import ImageMoves
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import Batch, CurrentData
-from p2pftl.learning.training_loop import FitKey, Objective, RowIndices
+from p2pftl.learning.training_loop import Objective, RowIndices, TrainingKey
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
 from p2pftl.tasks.detection.cascade import MAX_DETECTIONS, Detections
@@ -42,7 +42,9 @@ class DetectionTask(LocalTask):
     preview_path: Path | None = None
     last_round: int = 0
 
-    def make_objective(self, cohort: BoxCohort, recipe: Recipe, key: FitKey) -> DetectionObjective:
+    def make_objective(
+        self, cohort: BoxCohort, recipe: Recipe, key: TrainingKey
+    ) -> DetectionObjective:
         return DetectionObjective(self.model, cohort, recipe, key)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
@@ -110,7 +112,7 @@ class DetectionObjective(Objective):
     model: Detector
     cohort: BoxCohort
     recipe: Recipe
-    key: FitKey
+    key: TrainingKey
 
     def __len__(self) -> int:
         return len(self.cohort)

@@ -13,7 +13,7 @@ from torch.nn.functional import layer_norm
 
 from p2pftl import codes
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import FitDiverged
+from p2pftl.learning.interfaces import TrainingDiverged
 from p2pftl.learning.optimizer import FlatOptimizer
 from p2pftl.params import Vector, weighted_sum
 from p2pftl.rng import make_generator
@@ -67,7 +67,7 @@ def fuse_encoders(
 
     Raises:
         TypeError: `images` are not plain images
-        FitDiverged: E340, if the student diverged
+        TrainingDiverged: E340, if the student diverged
     """
     mean = replace_encoder(start, average_encoders(encoders, weights))
     if fusion.mode == "average":
@@ -124,7 +124,7 @@ def distil_encoders(
     model.freeze()
     student = model.to_vector()
     if not np.isfinite(student).all():
-        raise FitDiverged(
+        raise TrainingDiverged(
             codes.TRAINING_DIVERGED,
             "the fusion of encoders diverged",
             fix=f"lower its lr, for example to {fusion.lr / 10:g}",

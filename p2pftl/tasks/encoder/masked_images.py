@@ -18,7 +18,7 @@ from p2pftl.errors import DataError
 from p2pftl.learning.augmentation import augment_images
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import Batch, CurrentData, RoundWorkload
-from p2pftl.learning.training_loop import FitKey, Objective, RowIndices
+from p2pftl.learning.training_loop import Objective, RowIndices, TrainingKey
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
 from p2pftl.tasks.encoder.config import ENCODER_STRIDE, Masking
@@ -51,7 +51,9 @@ class MaskedImageTask(LocalTask):
             return replace(workload, available_samples=0, receive_only=True)
         return workload
 
-    def make_objective(self, cohort: Cohort, recipe: Recipe, key: FitKey) -> MaskedImageObjective:
+    def make_objective(
+        self, cohort: Cohort, recipe: Recipe, key: TrainingKey
+    ) -> MaskedImageObjective:
         """Return the objective.
 
         Its batches raise DataError: E315, if masks do not fit the images.
@@ -175,7 +177,7 @@ class MaskedImageObjective(Objective):
     model: UniversalModel
     cohort: Cohort
     recipe: Recipe
-    key: FitKey
+    key: TrainingKey
     masking: Masking
 
     def __len__(self) -> int:

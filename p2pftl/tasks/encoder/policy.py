@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from p2pftl.learning.interfaces import Task
     from p2pftl.tasks.encoder.model import UniversalModel
 
-_SUPPORTED_SETTINGS = ("compute.precision=bf16", "fit.views")
+_SUPPORTED_SETTINGS = ("compute.precision=bf16", "training.views")
 _UNSUPPORTED_SETTINGS = {
     "model": "the encoder is a network of its own, with its keys in `task`",
     **{
@@ -143,7 +143,7 @@ class UniversalEncoder(EncoderTask):
     unsupported: ClassVar[Mapping[str, str]] = {
         setting: reason
         for setting, reason in _UNSUPPORTED_SETTINGS.items()
-        if setting not in ("cloud=universal", "fit.loss=balanced", "save_predictions=true")
+        if setting not in ("cloud=universal", "training.loss=balanced", "save_predictions=true")
     } | {"pooled": "a pooled run has a single twin, which cannot have the heads of all twins"}
 
     def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
@@ -215,8 +215,8 @@ class MaskedImages(EncoderTask):
     metrics: ClassVar[MetricSet] = MASKED_METRICS
     unsupported: ClassVar[Mapping[str, str]] = {
         **_UNSUPPORTED_SETTINGS,
-        "fit.loss": "the error over masked pixels is the loss",
-        "fit.augment": "masked images have their own augmentation",
+        "training.loss": "the error over masked pixels is the loss",
+        "training.augment": "masked images have their own augmentation",
     }
 
     def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:

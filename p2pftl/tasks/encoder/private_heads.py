@@ -14,9 +14,9 @@ from torch import Tensor
 
 from p2pftl.learning.interfaces import (
     CurrentData,
-    FitResult,
+    LocalTrainingResult,
     OptimizerState,
-    PendingFit,
+    PendingTraining,
     RoundWorkload,
     Teacher,
 )
@@ -56,24 +56,24 @@ class PrivateHeadTask(ClassificationTask):
             return replace(workload, available_samples=0, receive_only=True)
         return workload
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train on the current data.
 
         `teachers` must be empty, because other twins may have other classes.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
         assert not teachers
         with self.use_model():
-            return super().fit(vector, round, data, optimizer_state)
+            return super().train_locally(vector, round, data, optimizer_state)
 
     def use_model(self) -> AbstractContextManager[None]:
         return self._universal.limit_outputs(self.classes)
@@ -111,7 +111,7 @@ class PrivateHeadTask(ClassificationTask):
             that was never trained.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
         random, train = init_encoder_vector(self.layout, self.seed), self.cohorts["train"]
         recipe = replace(self.recipe, steps=self.tune)
@@ -127,8 +127,8 @@ class PrivateHeadTask(ClassificationTask):
             for name, source in zip(FINE_TUNING_STARTS, (vector, self.start, random), strict=True):
                 start = replace_encoder(random, source[: self._universal.encoder_length])
                 with self._universal.limit_outputs(self.classes):
-                    fit = task.fit(start, 0, CurrentData(), None)
-                    metrics = task.score(fit.vector, "test", CurrentData(), 0)
+                    training = task.train_locally(start, 0, CurrentData(), None)
+                    metrics = task.score(training.vector, "test", CurrentData(), 0)
                 accuracies[name].append(round(float(metrics["balanced_accuracy"]), 7))
         return accuracies
 
@@ -137,7 +137,7 @@ class PrivateHeadTask(ClassificationTask):
         """Always false: heads for different classes are fitted one by one."""
         return False
 
-    def precompute_fits(self, pending: Iterable[PendingFit]) -> set[str]:
+    def precompute_fits(self, pending: Iterable[PendingTraining]) -> set[str]:
         """Do nothing, see `batch_heads`."""
         return set()
 

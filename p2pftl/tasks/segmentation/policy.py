@@ -87,7 +87,7 @@ class Segmentation(NetworkTask):
     initial_settings: ClassVar[tuple[str, ...] | None] = ("dimensions", "width", "context")
     unsupported: ClassVar[Mapping[str, str]] = {
         **UNSUPPORTED_SETTINGS,
-        "fit.shift": "patches are cut at random places anyway",
+        "training.shift": "patches are cut at random places anyway",
         "device": "simulated scanners act on single slices, and the data are volumes",
         "arrivals": "new studies are single slices without masks, and the data are volumes",
     }

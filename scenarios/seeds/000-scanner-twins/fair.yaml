@@ -6,12 +6,12 @@ seeds: [1, 2, 3, 4, 5, 6, 7, 8]
 rounds: 12
 source: {scenario: source.yaml}
 topology: {use: exponential, twins: 8}
-links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}   # lost frames are sent again, as TCP does
-data: {use: phantom, task: opacity_type, patients: 300, slices: 2, split: {use: dirichlet, alpha: 0.3, min_patients: 10}, test: 0.3, left_out_sites: [ct-09]}
+links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}   # lost messages are sent again, as TCP does
+data: {use: synthetic_ct, task: opacity_type, patients: 300, slices: 2, split: {use: dirichlet, alpha: 0.3, min_patients: 10}, test: 0.3, left_out_sites: [ct-09]}
 model: {backbone: compact}
-fit: {lr: 0.1, decay: 0.9, batch: 8, steps: 8, loss: balanced, own_prior: true, seconds_per_sample: 0.02}
+training: {lr: 0.1, decay: 0.9, batch: 8, steps: 8, loss: balanced, own_prior: true, seconds_per_sample: 0.02}
 transfer: head                  # the layers below stay as the source task made them
-knowledge: discriminant
+knowledge: lda
 pace: {use: synchronous, deadline: 5}
 evaluate: {every: 3}
 previews: false
@@ -29,7 +29,7 @@ twins:
 
 variants:                       # base is gossip with the head from class sums
   server: &server {partners: none, cloud: &cloud {use: fedavg, wait: 10, deadline: 5}}
-  fed3r: {<<: *server, knowledge: closed_form, rounds: 1}
+  fed3r: {<<: *server, knowledge: fed3r, rounds: 1}
   alone: {partners: none}
   # a head that is trained
   gossip: {knowledge: null}
@@ -53,19 +53,19 @@ variants:                       # base is gossip with the head from class sums
 tune:
   trials: 4
   metric: loss                  # accuracy on so few validation patients is mostly chance
-  values: {fit.lr: [0.03, 0.1, 0.3, 0.6]}
+  values: {training.lr: [0.03, 0.1, 0.3, 0.6]}
   variants:
-    base: &shrink {fit.lr: [0.1], knowledge.shrink: [0.003, 0.02, 0.1, 0.5]}   # on fixed layers the rate does not matter
+    base: &shrink {training.lr: [0.1], knowledge.shrink: [0.003, 0.02, 0.1, 0.5]}   # on fixed layers the rate does not matter
     server: *shrink
     alone: *shrink
-    fed3r: {fit.lr: [0.1], knowledge.penalty: [0.0001, 0.001, 0.01, 0.1]}
-    fedavgm: {fit.lr: [0.1, 0.3], cloud.momentum: [0.5, 0.9]}
-    fedadam: {fit.lr: [0.1, 0.3], cloud.lr: [0.03, 0.1]}
-    clustered: {fit.lr: [0.1, 0.3], cloud.gamma: [null, 0]}
-    dpfl: {fit.lr: [0.1, 0.3], gate.budget: [3, 7]}
-    dflmoe: &gate {fit.lr: [0.1, 0.3], knowledge.lr: [0.001, 0.01]}
+    fed3r: {training.lr: [0.1], knowledge.penalty: [0.0001, 0.001, 0.01, 0.1]}
+    fedavgm: {training.lr: [0.1, 0.3], cloud.momentum: [0.5, 0.9]}
+    fedadam: {training.lr: [0.1, 0.3], cloud.lr: [0.03, 0.1]}
+    clustered: {training.lr: [0.1, 0.3], cloud.gamma: [null, 0]}
+    dpfl: {training.lr: [0.1, 0.3], gate.budget: [3, 7]}
+    dflmoe: &gate {training.lr: [0.1, 0.3], knowledge.lr: [0.001, 0.01]}
     dflmoe-attention: *gate
-    gossip-all: &rates {fit.lr: [0.003, 0.01, 0.03, 0.1]}
+    gossip-all: &rates {training.lr: [0.003, 0.01, 0.03, 0.1]}
     server-all: *rates
     dfedpgp: *rates
     dfedpgp-slow: *rates

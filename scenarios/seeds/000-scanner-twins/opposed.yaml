@@ -7,9 +7,9 @@ seeds: [1, 2, 3]
 rounds: 15
 source: {scenario: source.yaml}
 topology: {use: complete, twins: 6}
-data: {use: phantom, task: consolidation, patients: 144, slices: 2, test: 0.33, permuted_labels: [ct-02, ct-04, ct-06]}
+data: {use: synthetic_ct, task: consolidation, patients: 144, slices: 2, test: 0.33, permuted_labels: [ct-02, ct-04, ct-06]}
 transfer: head
-fit: {lr: 0.02, batch: 8, epochs: 2}
+training: {lr: 0.02, batch: 8, epochs: 2}
 partners: none
 cloud: {use: clustered, after: 3}
 previews: false

@@ -7,11 +7,11 @@ rounds: 20
 source: {scenario: source.yaml}
 topology: {use: exponential, twins: 8}
 links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}
-data: {use: phantom, task: opacity_type, patients: 180, slices: 2, split: {use: dirichlet, alpha: 0.3}, test: 0.25}
+data: {use: synthetic_ct, task: opacity_type, patients: 180, slices: 2, split: {use: dirichlet, alpha: 0.3}, test: 0.25}
 model: {backbone: compact}
-fit: {lr: 0.1, decay: 0.93, batch: 8, shift: 8, flip: true, loss: balanced, seconds_per_sample: 0.02}
+training: {lr: 0.1, decay: 0.93, batch: 8, shift: 8, flip: true, loss: balanced, seconds_per_sample: 0.02}
 transfer: {use: fixbn, after: 0}
-knowledge: discriminant
+knowledge: lda
 pace: {use: synchronous, deadline: 5}
 evaluate: {every: 2}
 previews: false

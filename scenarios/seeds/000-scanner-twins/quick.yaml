@@ -6,12 +6,12 @@ seeds: [1, 2]
 rounds: 12
 source: {scenario: source.yaml}
 topology: {use: exponential, twins: 8}
-links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}   # lost frames are sent again, as TCP does
-data: {use: phantom, task: opacity_type, patients: 300, slices: 2, split: {use: dirichlet, alpha: 0.3, min_patients: 10}, test: 0.3, left_out_sites: [ct-09]}
+links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}   # lost messages are sent again, as TCP does
+data: {use: synthetic_ct, task: opacity_type, patients: 300, slices: 2, split: {use: dirichlet, alpha: 0.3, min_patients: 10}, test: 0.3, left_out_sites: [ct-09]}
 model: {backbone: compact}
-fit: {lr: 0.3, decay: 0.9, batch: 8, steps: 8, loss: balanced, own_prior: true, seconds_per_sample: 0.02}
+training: {lr: 0.3, decay: 0.9, batch: 8, steps: 8, loss: balanced, own_prior: true, seconds_per_sample: 0.02}
 transfer: head                  # the layers below stay as the source task made them
-knowledge: discriminant
+knowledge: lda
 pace: {use: synchronous, deadline: 5}
 evaluate: {every: 3}
 previews: false

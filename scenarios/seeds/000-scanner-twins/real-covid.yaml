@@ -16,16 +16,16 @@ data:
   test: 0.25
   left_out_sites: [ct-06]
 model: {backbone: squeezenet1_1, embedding: all, weights: ../../../../shared/data/weights/squeezenet1_1-imagenet1k.safetensors}
-fit: {lr: 0.01, decay: 0.9, batch: 16, steps: 16, loss: balanced, own_prior: true, seconds_per_sample: 0.02}
+training: {lr: 0.01, decay: 0.9, batch: 16, steps: 16, loss: balanced, own_prior: true, seconds_per_sample: 0.02}
 transfer: head                  # the layers stay as ImageNet made them; the head sees what each of them says
-knowledge: {use: discriminant, towards: diagonal}
+knowledge: {use: lda, towards: diagonal}
 pace: {use: synchronous, deadline: 30}
 evaluate: {every: 12}
 save_predictions: true          # for intervals over patients
 
 variants:                       # base is gossip with the head from class sums
   server: &server {partners: none, cloud: &cloud {use: fedavg, wait: 60, deadline: 30}}
-  fed3r: {<<: *server, knowledge: closed_form, rounds: 1}
+  fed3r: {<<: *server, knowledge: fed3r, rounds: 1}
   alone: {partners: none}
   # a head that is trained
   gossip: {knowledge: null}
@@ -42,14 +42,14 @@ variants:                       # base is gossip with the head from class sums
 tune:
   trials: 4
   metric: loss                  # accuracy on so few validation patients is mostly chance
-  values: {fit.lr: [0.001, 0.003, 0.01, 0.03]}
+  values: {training.lr: [0.001, 0.003, 0.01, 0.03]}
   variants:
-    base: &shrink {fit.lr: [0.01], knowledge.shrink: [0.05, 0.2, 0.5, 0.8]}   # on fixed layers the rate does not matter
+    base: &shrink {training.lr: [0.01], knowledge.shrink: [0.05, 0.2, 0.5, 0.8]}   # on fixed layers the rate does not matter
     server: *shrink
     alone: *shrink
-    fed3r: {fit.lr: [0.01], knowledge.penalty: [0.01, 0.03, 0.1, 0.5]}
-    fedavgm: {fit.lr: [0.003, 0.01], cloud.momentum: [0.5, 0.9]}
-    fedadam: {fit.lr: [0.003, 0.01], cloud.lr: [0.003, 0.01]}
-    clustered: {fit.lr: [0.003, 0.01], cloud.gamma: [null, 0]}
-    dpfl: {fit.lr: [0.003, 0.01], gate.budget: [2, 4]}
-    dflmoe: {fit.lr: [0.003, 0.01], knowledge.lr: [0.0001, 0.001]}
+    fed3r: {training.lr: [0.01], knowledge.penalty: [0.01, 0.03, 0.1, 0.5]}
+    fedavgm: {training.lr: [0.003, 0.01], cloud.momentum: [0.5, 0.9]}
+    fedadam: {training.lr: [0.003, 0.01], cloud.lr: [0.003, 0.01]}
+    clustered: {training.lr: [0.003, 0.01], cloud.gamma: [null, 0]}
+    dpfl: {training.lr: [0.003, 0.01], gate.budget: [2, 4]}
+    dflmoe: {training.lr: [0.003, 0.01], knowledge.lr: [0.0001, 0.001]}

@@ -3,5 +3,5 @@ name: scanner-twins-source
 rounds: 10
 pooled: true
 topology: {use: complete, twins: 2}
-data: {use: phantom, task: consolidation, patients: 120, slices: 2, test: 0.2}
-fit: {lr: 0.1, decay: 0.85, batch: 8, shift: 8, flip: true}
+data: {use: synthetic_ct, task: consolidation, patients: 120, slices: 2, test: 0.2}
+training: {lr: 0.1, decay: 0.85, batch: 8, shift: 8, flip: true}

@@ -5,13 +5,13 @@ seed: 1
 rounds: 8
 topology: {use: ring, twins: 4}
 data:
-  use: phantom_boxes                       # synthetic
+  use: synthetic_boxes                       # synthetic
   task: nodule
   patients: 120                            # half of them healthy
   slices: 2
   size: 256
 task: {use: detection, stages: 3, proposals: 128, sampled: 64}   # stages: 1 is the single-stage control
-fit: {optimizer: adam, lr: 0.001, batch: 2, flip: true, shift: 16, reset_optimizer: false}
+training: {optimizer: adam, lr: 0.001, batch: 2, flip: true, shift: 16, reset_optimizer: false}
 evaluate: {every: 2}
 twins:
   ct-02: {vendor: GE, kernel: soft}

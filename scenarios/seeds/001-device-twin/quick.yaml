@@ -5,9 +5,9 @@ name: device-twin-quick
 seed: 1
 rounds: 8
 topology: {use: ring, twins: 2}
-data: {use: phantom_boxes, task: nodule, patients: 72, slices: 2, size: 128, validation: 0.1}   # half of them healthy
+data: {use: synthetic_boxes, task: nodule, patients: 72, slices: 2, size: 128, validation: 0.1}   # half of them healthy
 task: {use: detection, stages: 3, fine: true, anchor: 2, hidden: 128, proposals: 64, sampled: 32}
-fit: {optimizer: adam, lr: 0.001, batch: 2, flip: true, shift: 8, reset_optimizer: false}
+training: {optimizer: adam, lr: 0.001, batch: 2, flip: true, shift: 8, reset_optimizer: false}
 evaluate: {every: 2}
 device: {day_s: 1}                                  # a device day is one virtual second
 twins:

@@ -13,5 +13,5 @@ data:
   boxes: ../../../../shared/data/dicom_ct/annotations_voc
   folds: 2
 task: {use: detection, backbone: squeezenet1_1, weights: ../../../../shared/data/weights/squeezenet1_1-imagenet1k.safetensors, proposals: 128, sampled: 64}
-fit: {optimizer: adam, lr: 0.0005, batch: 2, epochs: 2, flip: true, shift: 16, reset_optimizer: false}
+training: {optimizer: adam, lr: 0.0005, batch: 2, epochs: 2, flip: true, shift: 16, reset_optimizer: false}
 evaluate: {every: 2}

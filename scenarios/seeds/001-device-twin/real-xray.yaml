@@ -15,5 +15,5 @@ data:
   folds: 4
   validation: 0.1
 task: {use: detection, backbone: squeezenet1_1, weights: ../../../../shared/data/weights/squeezenet1_1-imagenet1k.safetensors, anchor: 6, proposals: 64, sampled: 32}
-fit: {optimizer: adam, lr: 0.0005, batch: 2, epochs: 2, flip: true, shift: 12, reset_optimizer: false}
+training: {optimizer: adam, lr: 0.0005, batch: 2, epochs: 2, flip: true, shift: 12, reset_optimizer: false}
 evaluate: {every: 2}

@@ -20,14 +20,14 @@ data:
     pneumonia-xray: {use: npz, path: ../../../../shared/data/pneumoniamnist/pneumoniamnist.npz, size: 32, share: [0, 0.8], max_patients: 150}  # 28 pixels wide
     # Which reconstruction kernel: 54 slices of 9 patients, two of whom have most; runs of two positions count as patients. Tiny.
     kernels-ct: {use: dicom, path: ../../../../shared/data/dicom_ct, label: kernel_group, block: 2}
-    nodules: {use: phantom, task: nodule, patients: 60}
-    glass: {use: phantom, task: ggo, patients: 60}
-    opacities: {use: phantom, task: lesion_type, keep_classes: [ggo, consolidation], patients: 120}
-    lesions: {use: phantom, task: lesion_type, patients: 80}
+    nodules: {use: synthetic_ct, task: nodule, patients: 60}
+    glass: {use: synthetic_ct, task: ggo, patients: 60}
+    opacities: {use: synthetic_ct, task: lesion_type, keep_classes: [ggo, consolidation], patients: 120}
+    lesions: {use: synthetic_ct, task: lesion_type, patients: 80}
 twins:
   nodules: {vendor: GE, kernel: soft, dose: 0.5}
   glass: {vendor: SIEMENS, kernel: bone, dose: 0.5}
   opacities: {vendor: PHILIPS, kernel: soft, kvp: 100.0}
   lesions: {vendor: TOSHIBA, kernel: lung}
 task: {use: masked_images, width: 16, unit: 8, ratio: 0.6}
-fit: {optimizer: adam, lr: 0.002, epochs: 1, flip: true}
+training: {optimizer: adam, lr: 0.002, epochs: 1, flip: true}

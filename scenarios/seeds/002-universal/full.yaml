@@ -23,10 +23,10 @@ data:
     pneumonia-xray: {use: npz, path: ../../../../shared/data/pneumoniamnist/pneumoniamnist.npz, size: 32, share: [0, 0.8], max_patients: 150}  # 28 pixels wide
     # Which reconstruction kernel: 54 slices of 9 patients, two of whom have most; runs of two positions count as patients. Tiny.
     kernels-ct: {use: dicom, path: ../../../../shared/data/dicom_ct, label: kernel_group, block: 2}
-    nodules: {use: phantom, task: nodule, patients: 60}
-    glass: {use: phantom, task: ggo, patients: 60}
-    opacities: {use: phantom, task: lesion_type, keep_classes: [ggo, consolidation], patients: 120}
-    lesions: {use: phantom, task: lesion_type, patients: 80}
+    nodules: {use: synthetic_ct, task: nodule, patients: 60}
+    glass: {use: synthetic_ct, task: ggo, patients: 60}
+    opacities: {use: synthetic_ct, task: lesion_type, keep_classes: [ggo, consolidation], patients: 120}
+    lesions: {use: synthetic_ct, task: lesion_type, patients: 80}
 twins:
   nodules: {vendor: GE, kernel: soft, dose: 0.5}
   glass: {vendor: SIEMENS, kernel: bone, dose: 0.5}
@@ -36,7 +36,7 @@ source: {scenario: full-stage0.yaml, overlap: true}
 task: {use: universal, width: 16}
 transfer: fedper
 partners: none
-fit: {optimizer: adam, lr: 0.002, epochs: 5, flip: true, shift: 2}
+training: {optimizer: adam, lr: 0.002, epochs: 5, flip: true, shift: 2}
 cloud:
   use: universal
   steps: 400
@@ -49,9 +49,9 @@ cloud:
       covid: {use: images, manifest: ../../../../shared/data/sars_cov2_ct/manifest.csv, block: 10, share: [0.8, 1]}
       cancer: {use: images, manifest: ../../../../shared/data/iqothnccd_ct/manifest.csv, block: 5, share: [0.8, 1]}
       xrays: {use: npz, path: ../../../../shared/data/pneumoniamnist/pneumoniamnist.npz, size: 32, share: [0.8, 1], max_patients: 30}
-      phantoms: {use: phantom, task: lesion_type, patients: 40}
+      phantoms: {use: synthetic_ct, task: lesion_type, patients: 40}
 evaluate: {every: 6}
-tune: {trials: 2, values: {fit.lr: [0.0007, 0.002]}}
+tune: {trials: 2, values: {training.lr: [0.0007, 0.002]}}
 variants:
   masked-only: {transfer: head, cloud: null}
   local: {cloud: null}

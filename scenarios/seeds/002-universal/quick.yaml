@@ -13,14 +13,14 @@ data:
   test: 0.4
   validation: 0.1
   domains:
-    nodules-sharp: {use: phantom, task: nodule, patients: 48}
-    nodules-soft: {use: phantom, task: nodule, patients: 48}
-    glass-sharp: {use: phantom, task: ggo, patients: 48}
-    glass-soft: {use: phantom, task: ggo, patients: 48}
-    opacities-sharp: {use: phantom, task: lesion_type, keep_classes: [ggo, consolidation], patients: 96}
-    opacities-soft: {use: phantom, task: lesion_type, keep_classes: [ggo, consolidation], patients: 96}
-    lesions-sharp: {use: phantom, task: lesion_type, patients: 48}
-    lesions-soft: {use: phantom, task: lesion_type, patients: 48}
+    nodules-sharp: {use: synthetic_ct, task: nodule, patients: 48}
+    nodules-soft: {use: synthetic_ct, task: nodule, patients: 48}
+    glass-sharp: {use: synthetic_ct, task: ggo, patients: 48}
+    glass-soft: {use: synthetic_ct, task: ggo, patients: 48}
+    opacities-sharp: {use: synthetic_ct, task: lesion_type, keep_classes: [ggo, consolidation], patients: 96}
+    opacities-soft: {use: synthetic_ct, task: lesion_type, keep_classes: [ggo, consolidation], patients: 96}
+    lesions-sharp: {use: synthetic_ct, task: lesion_type, patients: 48}
+    lesions-soft: {use: synthetic_ct, task: lesion_type, patients: 48}
 twins:
   nodules-sharp: {vendor: GE, kernel: bone, dose: 0.5}
   nodules-soft: {vendor: PHILIPS, kernel: soft, kvp: 100.0}
@@ -34,8 +34,8 @@ source: {scenario: stage0.yaml, overlap: true}  # the same patients trained on, 
 task: {use: universal, width: 16}
 transfer: fedper
 partners: none
-fit: {optimizer: adam, lr: 0.002, epochs: 10, flip: true, shift: 2}
-cloud: {use: universal, steps: 48, images: {use: phantom, task: lesion_type, patients: 32}}
+training: {optimizer: adam, lr: 0.002, epochs: 10, flip: true, shift: 2}
+cloud: {use: universal, steps: 48, images: {use: synthetic_ct, task: lesion_type, patients: 32}}
 variants:
   masked-only: {transfer: head, cloud: null}
   local: {cloud: null}

@@ -12,14 +12,14 @@ data:
   test: 0.4
   validation: 0.1
   domains:
-    nodules-sharp: {use: phantom, task: nodule, patients: 48}
-    nodules-soft: {use: phantom, task: nodule, patients: 48}
-    glass-sharp: {use: phantom, task: ggo, patients: 48}
-    glass-soft: {use: phantom, task: ggo, patients: 48}
-    opacities-sharp: {use: phantom, task: lesion_type, keep_classes: [ggo, consolidation], patients: 96}
-    opacities-soft: {use: phantom, task: lesion_type, keep_classes: [ggo, consolidation], patients: 96}
-    lesions-sharp: {use: phantom, task: lesion_type, patients: 48}
-    lesions-soft: {use: phantom, task: lesion_type, patients: 48}
+    nodules-sharp: {use: synthetic_ct, task: nodule, patients: 48}
+    nodules-soft: {use: synthetic_ct, task: nodule, patients: 48}
+    glass-sharp: {use: synthetic_ct, task: ggo, patients: 48}
+    glass-soft: {use: synthetic_ct, task: ggo, patients: 48}
+    opacities-sharp: {use: synthetic_ct, task: lesion_type, keep_classes: [ggo, consolidation], patients: 96}
+    opacities-soft: {use: synthetic_ct, task: lesion_type, keep_classes: [ggo, consolidation], patients: 96}
+    lesions-sharp: {use: synthetic_ct, task: lesion_type, patients: 48}
+    lesions-soft: {use: synthetic_ct, task: lesion_type, patients: 48}
 twins:
   nodules-sharp: {vendor: GE, kernel: bone, dose: 0.5}
   nodules-soft: {vendor: PHILIPS, kernel: soft, kvp: 100.0}
@@ -31,4 +31,4 @@ twins:
   lesions-soft: {vendor: PHILIPS, kernel: soft, kvp: 100.0}
 task: {use: masked_images, width: 16, unit: 8, ratio: 0.6}
 pooled: true
-fit: {optimizer: adam, lr: 0.002, steps: 150, flip: true}
+training: {optimizer: adam, lr: 0.002, steps: 150, flip: true}

@@ -15,9 +15,9 @@ data:
   left_out_sites: [ct-05]
 model: {backbone: squeezenet1_1, embedding: all}     # the head sees what every layer group gives out
 source: {scenario: stage-1-ct.yaml}
-fit: {optimizer: adam, lr: 1.0e-4, batch: 16, epochs: 1, shift: 4, flip: true, loss: balanced, own_prior: true}
+training: {optimizer: adam, lr: 1.0e-4, batch: 16, epochs: 1, shift: 4, flip: true, loss: balanced, own_prior: true}
 evaluate: {every: 8}
-knowledge: {use: discriminant, shrink: 0.5, towards: diagonal, renew: 1.0}
+knowledge: {use: lda, shrink: 0.5, towards: diagonal, renew: 1.0}
 save_predictions: true         # for intervals over patients
 variants:                      # base: neighbours average all layers, and add up class sums for the head
   server: &server {partners: none, cloud: {use: fedavg, every: 1}}
@@ -25,5 +25,5 @@ variants:                      # base: neighbours average all layers, and add up
   scratch: {source: null}                        # base without stage 1
   local: {partners: none}                        # nobody talks to anybody
   pooled: {partners: none, pooled: true}         # all studies in one place
-tune: {trials: 2, metric: loss, values: {fit.lr: [1.0e-4, 3.0e-4]}}
+tune: {trials: 2, metric: loss, values: {training.lr: [1.0e-4, 3.0e-4]}}
 seeds: [1, 2, 3]

@@ -4,14 +4,14 @@ name: two-stage-quick
 seed: 1
 rounds: 10
 topology: {use: complete, twins: 4}
-data: {use: phantom, task: ggo, patients: 64, slices: 2, test: 0.375, split: {use: dirichlet, alpha: 1.0}}
+data: {use: synthetic_ct, task: ggo, patients: 64, slices: 2, test: 0.375, split: {use: dirichlet, alpha: 1.0}}
 source: {scenario: stage-1.yaml}
-fit: {lr: 0.1, batch: 8, epochs: 1, shift: 8, flip: true}
+training: {lr: 0.1, batch: 8, epochs: 1, shift: 8, flip: true}
 partners: none                 # "federated" as the paper has it: a cloud averages after every round
 cloud: {use: fedavg, every: 1}
 variants:
   gossip: {cloud: null, partners: all}                                   # ours: from twin to twin, no coordinator
-  closed-form: {cloud: null, partners: all, knowledge: discriminant}      # the same, with a head from the moments of all twins
+  closed-form: {cloud: null, partners: all, knowledge: lda}      # the same, with a head from the moments of all twins
   scratch: {source: null}                                                # federated, without stage 1
   scratch_long: {source: null, rounds: 40, evaluate: {every: 4}}         # as many images as both stages together, and more
   local: {cloud: null, partners: none}                                   # transfer, nobody talks to anybody

@@ -10,5 +10,5 @@ data:
   block: 5
   test: 0.2
 model: {backbone: squeezenet1_1_linear, weights: ../../../../shared/data/weights/squeezenet1_1-imagenet1k.safetensors}
-fit: {optimizer: adam, lr: 1.0e-4, batch: 16, epochs: 2, shift: 4, flip: true}
+training: {optimizer: adam, lr: 1.0e-4, batch: 16, epochs: 2, shift: 4, flip: true}
 evaluate: {every: 6}

@@ -3,6 +3,6 @@
 name: stage-1
 rounds: 6
 topology: {use: ring, twins: 1}
-data: {use: phantom, task: consolidation, patients: 120, slices: 2}
-fit: {lr: 0.1, batch: 8, epochs: 2, shift: 8, flip: true}
+data: {use: synthetic_ct, task: consolidation, patients: 120, slices: 2}
+training: {lr: 0.1, batch: 8, epochs: 2, shift: 8, flip: true}
 evaluate: {every: 6}

@@ -115,7 +115,7 @@ def test_verify_takes_the_head_it_printed_and_refuses_a_changed_entry(
 def test_a_device_day_is_as_long_as_the_run_says(demo: Path, tmp_path: Path) -> None:
     (tmp_path / "twins").mkdir()
     shutil.copy(demo / f"ct-01{DEVICE_LOG_SUFFIX}", tmp_path / "twins")
-    base = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: phantom}\n"
+    base = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
     (tmp_path / "scenario.yaml").write_text(f"{base}device: {{day_s: 172800}}\n")
     days = [
         [

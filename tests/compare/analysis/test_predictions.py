@@ -276,7 +276,8 @@ def test_choosing_twins_is_said_in_words() -> None:
 def test_the_plan_tells_whose_the_images_are_by_numbers_alone(tmp_path: Path) -> None:
     file = tmp_path / "x.yaml"
     file.write_text(
-        "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 4}\ndata: {use: phantom, patients: 40}\n",
+        "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 4}\ndata: {use: synthetic_ct, patients:"
+        " 40}\n",
         encoding="utf-8",
     )
     plan = compile_plan(load_scenario(file))

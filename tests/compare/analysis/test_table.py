@@ -33,7 +33,7 @@ from p2pftl.compare.output.charts import build_curve_band, draw_learning_curves,
 from p2pftl.compare.output.html_report import ComparisonInfo, render_comparison_page
 from p2pftl.compare.run_matrix import Variant, load_variants
 from p2pftl.errors import UsageError
-from p2pftl.events import Fitted, RoundDone, Scored
+from p2pftl.events import RoundDone, Scored, TrainingFinished
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.results.summary import RunSummary
 from p2pftl.rng import make_generator
@@ -51,7 +51,7 @@ LEVELS = {"base": 0.8, "fedavg": 0.7, "local": 0.6, "pooled": 0.9}
 def scenario(tmp_path_factory: pytest.TempPathFactory) -> Scenario:
     file = tmp_path_factory.mktemp("table") / "x.yaml"
     file.write_text(
-        "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: {use: phantom}\n",
+        "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: {use: synthetic_ct}\n",
         encoding="utf-8",
     )
     return load_scenario(file)
@@ -129,7 +129,7 @@ def test_a_course_is_the_fold_of_a_runs_events_and_summary() -> None:
         found.values["worst_accuracy"] == document["twins"][document["worst"]]["test"]["accuracy"]
     )
     assert found.values["visits"] == sum(
-        event.samples for event in events if isinstance(event, Fitted)
+        event.samples for event in events if isinstance(event, TrainingFinished)
     )
     line = found.evaluations["accuracy"]
     assert [one.round for one in line] == sorted({one.round for one in line})
@@ -300,10 +300,9 @@ def test_the_page_is_sound_and_says_what_matters(scenario: Scenario) -> None:
 
 
 def test_the_page_says_who_lied_and_who_was_suspected(scenario: Scenario) -> None:
-    assert "Liars and privacy" not in render_comparison_page(results(scenario, [1]), ABOUT)
-    variants = (
-        "variants={base: {}, noisy: {screen: false, attacks: [{use: noise, twins: [ct-01]}]}}"
-    )
+    assert "Attackers and privacy" not in render_comparison_page(results(scenario, [1]), ABOUT)
+    noisy = "{update_filter: false, attacks: [{use: noise, twins: [ct-01]}]}"
+    variants = f"variants={{base: {{}}, noisy: {noisy}}}"
     file = Path(__file__).parents[3] / "scenarios" / "private.yaml"
     rows = load_variants(file, [variants])
     runs = [make_run_result(row.name, seed, 0.7) for row in rows for seed in (1, 2)]
@@ -312,8 +311,10 @@ def test_the_page_says_who_lied_and_who_was_suspected(scenario: Scenario) -> Non
     page = sound(render_comparison_page(ComparisonResults(rows, runs, "base"), ABOUT))
     text = re.sub(r"(<[^>]+>)+", "|", page)
     assert "|base|none|screen, weighted_mean|0 of 0|0|epsilon 7.5 per patient|0 of 2|" in text
-    assert re.search(r"\|noisy\|ct-01 lies by noise[^|]*\|weighted_mean\|1 of 2\|1\|.*1 of 2", text)
-    assert "|screen: false, attacks: [noise (twins [ct-01])]|" in text
+    assert re.search(
+        r"\|noisy\|ct-01 attacks with noise[^|]*\|weighted_mean\|1 of 2\|1\|.*1 of 2", text
+    )
+    assert "|update_filter: false, attacks: [noise (twins [ct-01])]|" in text
 
 
 def test_the_page_stands_with_one_seed_without_bounds_and_with_failures(scenario: Scenario) -> None:

@@ -49,7 +49,7 @@ def test_every_chart_of_a_large_grid_is_a_figure(tmp_path):
     assert_readable(figures["grid"])
 
 
-@pytest.mark.parametrize("axis", ["fit.lr=0.001,0.01,0.1", "twins.ct-01.hu_offset=-4,0,4"])
+@pytest.mark.parametrize("axis", ["training.lr=0.001,0.01,0.1", "twins.ct-01.hu_offset=-4,0,4"])
 def test_powers_of_ten_and_negative_values_lie_evenly_on_the_axis(tmp_path, axis):
     page, _ = write(swept(tmp_path, [axis])[1], tmp_path)
     line = re.search(r'at the end</title><path d="([^"]*)', page)[1]

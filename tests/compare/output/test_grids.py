@@ -17,7 +17,7 @@ from tests.compare.test_run_matrix import TINY
 
 AXES = [
     "data.split=iid,{use: dirichlet, alpha: 0.5}",
-    "rounds,fit.epochs=[4,1],[2,2]",
+    "rounds,training.epochs=[4,1],[2,2]",
     "topology.twins=3,4,5,6",
 ]
 
@@ -71,7 +71,7 @@ def test_each_value_of_the_first_axis_has_a_drawing_of_its_own(tmp_path: Path) -
     page = render_grid_section(results, "accuracy", "accuracy")
     assert page.count("<figure") == 1 + 2  # one over the number of twins
     # once in the key, once in each drawing
-    assert page.count("rounds and fit.epochs 4 and 1, topology.twins 3") >= 3
+    assert page.count("rounds and training.epochs 4 and 1, topology.twins 3") >= 3
 
 
 def test_results_are_drawn_over_the_size_of_a_fault(tmp_path: Path) -> None:

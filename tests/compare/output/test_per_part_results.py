@@ -25,7 +25,7 @@ SCENARIO = """
 seed: 1
 rounds: 1
 topology: {use: ring, twins: 2}
-data: {use: phantom_volumes}
+data: {use: synthetic_volumes}
 task: segmentation
 variants: {gossip: {}}
 """

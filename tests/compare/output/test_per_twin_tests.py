@@ -28,7 +28,7 @@ LEVELS = {"base": 0.70, "near": 0.70, "far": 0.50}
 
 @pytest.fixture(scope="module")
 def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    held = ", ".join(f"{name}: {{use: phantom, patients: 8}}" for name in TWINS)
+    held = ", ".join(f"{name}: {{use: synthetic_ct, patients: 8}}" for name in TWINS)
     text = (
         f"rounds: 1\nseed: 1\ntopology: {{use: ring, names: [{', '.join(TWINS)}]}}\ndata: {{use:"
         f" domains, domains: {{{held}}}}}\n"

@@ -15,11 +15,11 @@ from p2pftl.data.cohort import Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes, mark_test_fold
 from p2pftl.errors import DataError
-from p2pftl.synthetic.anatomy.patient import PhantomPatient
-from p2pftl.synthetic.sources.boxes import MIN_FINDING_MM2, PhantomBoxes, View, render_case
+from p2pftl.synthetic.anatomy.patient import SyntheticPatient
+from p2pftl.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View, render_case
 from tests.data.ct_file import SECRET, elements, encode
 
-SMALL = PhantomBoxes(patients=4, slices=2, size=64)
+SMALL = SyntheticBoxes(patients=4, slices=2, size=64)
 ILL = Sample("", 0, 1, "p0001")
 
 
@@ -40,7 +40,7 @@ def test_parts_that_touch_at_a_corner_are_one_and_small_ones_are_left_out() -> N
 
 def test_each_box_is_the_tight_frame_of_a_lesion() -> None:
     case = SMALL.build_case(ILL, Scanner(), seed=3)
-    done, patient = render_case(case), PhantomPatient(case.seed, "nodule", 64)
+    done, patient = render_case(case), SyntheticPatient(case.seed, "nodule", 64)
     for level, boxes in zip(patient.choose_levels(2), done.boxes, strict=True):
         lesion = patient.render_slice(level, Scanner().slice_mm)[2]
         assert len(boxes)
@@ -71,9 +71,9 @@ def test_the_radiograph_is_denser_where_the_lesions_are() -> None:
 
 @pytest.mark.parametrize("view", ["ct", pytest.param("radiograph", marks=pytest.mark.slow)])
 def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
-    view: View, phantoms: Path
+    view: View, synthetic_cache: Path
 ) -> None:
-    source = replace(SMALL, view=view, cache=str(phantoms))
+    source = replace(SMALL, view=view, cache=str(synthetic_cache))
     samples = source.list_samples({}, 7).samples
     assert len(samples) == (8 if view == "ct" else 4)
     scanners = {"ct-01": Scanner(), "ct-02": Scanner(kernel="bone", dose=0.5)}

@@ -24,7 +24,7 @@ from p2pftl.data.sources.npz import Npz
 from p2pftl.data.split import Iid
 from p2pftl.errors import DataError
 from p2pftl.rng import make_generator
-from p2pftl.synthetic.sources.thorax import Phantom
+from p2pftl.synthetic.sources.thorax import SyntheticCT
 
 TWINS = ("ct-01", "ct-02")
 
@@ -155,7 +155,10 @@ def test_hounsfield_units_are_seen_through_the_window_and_brought_to_size() -> N
 
 def test_phantoms_of_two_domains_are_other_patients() -> None:
     both = Domains(
-        {"a": Domain(Phantom(patients=8, slices=1)), "b": Domain(Phantom(patients=8, slices=1))}
+        {
+            "a": Domain(SyntheticCT(patients=8, slices=1)),
+            "b": Domain(SyntheticCT(patients=8, slices=1)),
+        }
     )
     found = both.list_samples(scanners(), 1)
     assert found.synthetic

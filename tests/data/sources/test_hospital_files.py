@@ -434,7 +434,7 @@ def make_scenario(root: Path, **data: Any) -> dict[str, Any]:
         "rounds": 1,
         "topology": {"use": "line", "twins": 2},
         "data": {"use": "dicom", "path": str(root), "size": 16, "label": "kernel", **data},
-        "fit": {"steps": 1, "batch": 2},
+        "training": {"steps": 1, "batch": 2},
     }
 
 

@@ -95,7 +95,7 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         "rounds": 3,
         "topology": {"use": "complete", "twins": 2},
         "data": {"use": "labelled_volumes", "manifest": manifest, "test": 0.3, **box},
-        "fit": {"optimizer": "adam", "lr": 0.003, "epochs": 5, "shift": 1, "flip": True},
+        "training": {"optimizer": "adam", "lr": 0.003, "epochs": 5, "shift": 1, "flip": True},
         "previews": True,
     }
 
@@ -104,7 +104,7 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     ("changes", "metric"),
     [
         ({}, "accuracy"),
-        ({"transfer": "head", "knowledge": {"use": "discriminant", "mirror": True}}, "auroc"),
+        ({"transfer": "head", "knowledge": {"use": "lda", "mirror": True}}, "auroc"),
         ({"task": "multilabel"}, "auroc"),
         ({"task": "regression", "rounds": 8}, "r2"),
     ],

@@ -13,7 +13,7 @@ from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.distillation.dp_sgd import DPSGDPeerModel
 from p2pftl.learning.distillation.interfaces import Student
-from p2pftl.learning.distillation.losses import PeerModel, fit_with_distillation
+from p2pftl.learning.distillation.losses import PeerModel, train_with_distillation
 from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
 from p2pftl.learning.privacy.accounting import compute_epsilon, compute_renyi_divergence
 from p2pftl.learning.transfer import FixBN
@@ -83,14 +83,14 @@ def learnt(noise: float, clip: float, recipe: Recipe = RECIPE, seed: int = 1) ->
     """What a proxy becomes in one fit with fixed statistics."""
     pupil = Student(MODEL, NETWORK, START, COHORT, recipe, (seed, "ct-01", 0))
     mate = DPSGDPeerModel(pupil, FIRST, 0.5, noise, clip)
-    fit_with_distillation(pupil, mate, FixBN().plan(0, MODEL.layout), FixBN())
+    train_with_distillation(pupil, mate, FixBN().plan(0, MODEL.layout), FixBN())
     return mate.peer_vector
 
 
 def test_without_noise_and_with_a_long_clip_a_step_on_all_images_is_the_plain_one() -> None:
     pupil = Student(MODEL, NETWORK, START, COHORT, RECIPE, (1, "ct-01", 0))
     plain = PeerModel(pupil, FIRST, (0.5, 0.5), keep_peer=False, ce_weights=(0.5, 0.5))
-    fit_with_distillation(pupil, plain, FixBN().plan(0, MODEL.layout), FixBN())
+    train_with_distillation(pupil, plain, FixBN().plan(0, MODEL.layout), FixBN())
     moved = np.abs(plain.peer_vector - FIRST).max()
     assert np.allclose(learnt(0.0, 1e9), plain.peer_vector, atol=1e-3 * moved)
 
@@ -143,7 +143,7 @@ def test_a_plan_tells_what_the_proxies_tell(tmp_path: Path) -> None:
     [
         ({"transfer": "full"}, "batch normalisation mixes"),
         ({"transfer": "{use: fixbn, after: 2}"}, "batch normalisation mixes"),
-        ({"transfer": "fixbn", "fit": "{loss: balanced}"}, "the number of images per class"),
+        ({"transfer": "fixbn", "training": "{loss: balanced}"}, "the number of images per class"),
         (
             {
                 "model": "{backbone: squeezenet1_1}",

@@ -13,7 +13,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
-from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateFit, UnitGradients
+from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining, UnitGradients
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy
 from p2pftl.learning.training import ClassificationObjective, fit_model
 from p2pftl.learning.training_loop import TrainingResult
@@ -28,7 +28,7 @@ PATIENTS = ((0, 1, 2), (3, 4, 5), (6, 7, 8), (9, 10, 11))
 ONE_STEP = Recipe(lr=1.0, momentum=0.0, batch=12)
 
 
-def fit(
+def train_locally(
     cohort: Cohort = COHORT,
     recipe: Recipe = ONE_STEP,
     transfer: Transfer = Full(),
@@ -42,7 +42,7 @@ def fit(
 ) -> TrainingResult:
     mechanism = GaussianMechanism(Privacy(noise=1, clip=clip), units, rate, noise)
     made = objective(MODEL, cohort, recipe, KEY)
-    private = PrivateFit(MODEL, made, recipe, transfer, KEY, mechanism, NoiseSource(key))
+    private = PrivateTraining(MODEL, made, recipe, transfer, KEY, mechanism, NoiseSource(key))
     return private.run(START, transfer.plan(0, LAYOUT))
 
 
@@ -54,7 +54,7 @@ class FixedProx(FedProx):
 def test_without_noise_and_clipping_it_is_plain_training(transfer: Transfer) -> None:
     recipe, plan = replace(ONE_STEP, lr=0.1, epochs=2), transfer.plan(0, LAYOUT)
     plain = fit_model(MODEL, START, COHORT, recipe, plan, transfer, seed=1, twin="a", round=0)
-    private = fit(recipe=recipe, transfer=transfer, clip=1e6)
+    private = train_locally(recipe=recipe, transfer=transfer, clip=1e6)
     assert np.allclose(private.vector, plain.vector, atol=1e-3 * np.abs(plain.vector - START).max())
     assert private.loss == pytest.approx(plain.loss, rel=1e-4)
 
@@ -62,13 +62,15 @@ def test_without_noise_and_clipping_it_is_plain_training(transfer: Transfer) -> 
 @pytest.mark.parametrize("batch", [12, 2], ids=["vmap", "in parts"])
 def test_a_patient_with_all_images_moves_the_model_by_the_clip_and_no_more(batch: int) -> None:
     recipe = replace(ONE_STEP, batch=batch, steps=1)
-    with_all, without = (fit(recipe=recipe, clip=0.01, units=u) for u in (PATIENTS, PATIENTS[1:]))
+    with_all, without = (
+        train_locally(recipe=recipe, clip=0.01, units=u) for u in (PATIENTS, PATIENTS[1:])
+    )
     difference = 4 * (with_all.vector - START) - 3 * (without.vector - START)
     assert np.linalg.norm(difference) == pytest.approx(0.01, rel=0.01)
 
 
 def test_norm_statistics_never_learn_of_patients() -> None:
-    statistics, result = LAYOUT.ranges(MODEL.statistics), fit(noise=1.0)
+    statistics, result = LAYOUT.ranges(MODEL.statistics), train_locally(noise=1.0)
     assert np.array_equal(
         gather_ranges(result.vector, statistics), gather_ranges(START, statistics)
     )
@@ -77,7 +79,9 @@ def test_norm_statistics_never_learn_of_patients() -> None:
 
 @pytest.mark.parametrize("key", [KEY, None], ids=["seed", "system"])
 def test_an_empty_batch_is_noise_of_the_promised_spread(key: Any) -> None:
-    result = fit(recipe=replace(ONE_STEP, lr=1e-9), clip=3.0, noise=2.0, rate=1e-9, key=key)
+    result = train_locally(
+        recipe=replace(ONE_STEP, lr=1e-9), clip=3.0, noise=2.0, rate=1e-9, key=key
+    )
     moved = gather_ranges(result.vector - START, LAYOUT.ranges(result.trained))
     assert (result.samples, result.steps) == (0, 1)
     assert moved.std() == pytest.approx(2.0 * 3.0 / 4, rel=0.02)
@@ -93,7 +97,7 @@ def test_only_seeded_noise_comes_again() -> None:
 def test_patients_come_into_batches_independently(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
     monkeypatch.setattr(UnitGradients, "iterate", lambda _, units: sizes.append(len(units)) or ())
-    fit(recipe=replace(ONE_STEP, steps=600), transfer=Head(), rate=0.25)
+    train_locally(recipe=replace(ONE_STEP, steps=600), transfer=Head(), rate=0.25)
     assert np.mean(sizes) == pytest.approx(4 * 0.25, abs=0.1)
     assert np.var(sizes) == pytest.approx(4 * 0.25 * 0.75, abs=0.15)
 
@@ -119,8 +123,8 @@ def test_a_patient_whose_loss_is_not_finite_does_not_show() -> None:
         def compute_loss(self, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
             return super().compute_loss(outputs, targets) / int(targets[0])  # not with vmap
 
-    failing = fit(transfer=Head(), objective=Failing)
-    others = fit(transfer=Head(), units=PATIENTS[1::2])
+    failing = train_locally(transfer=Head(), objective=Failing)
+    others = train_locally(transfer=Head(), units=PATIENTS[1::2])
     assert np.allclose(2 * (failing.vector - START), others.vector - START, atol=1e-6)
 
 
@@ -131,4 +135,4 @@ def test_a_buffer_that_learns_in_evaluation_mode_is_refused() -> None:
             return super().make_batch(rows, step)
 
     with pytest.raises(ScenarioError, match="E167"):
-        fit(objective=Leaking)
+        train_locally(objective=Leaking)

@@ -9,19 +9,19 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.protocol.secure_aggregation.pairwise import (
     MAX_MAGNITUDE,
     STREAM_CHUNK,
-    Masks,
+    SecureAggregation,
     View,
     ViewMember,
     Words,
     decode_sum,
     encode_fixed_point,
     fits_fixed_point,
-    mask_values,
     pack_members,
+    pad_values,
     unpack_members,
 )
 from p2pftl.protocol.security.keys import KeyStore
@@ -36,7 +36,7 @@ VALUES = np.random.default_rng(1).standard_normal((4, 2 * STREAM_CHUNK + 7)).ast
 
 
 def mask(member: int, view: View = VIEW) -> Words:
-    return mask_values(VALUES[member], view, KEYS.get_keys(NAMES[member]))
+    return pad_values(VALUES[member], view, KEYS.get_keys(NAMES[member]))
 
 
 def test_the_masked_sum_is_the_fixed_point_sum_bit_for_bit() -> None:
@@ -87,9 +87,9 @@ def test_the_largest_values_do_not_wrap_and_larger_ones_do_not_fit() -> None:
 
 
 def test_a_neighbour_of_negligible_weight_does_not_count() -> None:
-    assert Masks().find_problem([0.2, 0.2]) == "too few neighbours"
-    assert Masks().find_problem([0.5, 0.4, 0.01, 0.01]) == "unequal weights"
-    assert not Masks().find_problem([0.5, 0.2, 0.05, 1e-9])
+    assert SecureAggregation().find_problem([0.2, 0.2]) == "too few neighbours"
+    assert SecureAggregation().find_problem([0.5, 0.4, 0.01, 0.01]) == "unequal weights"
+    assert not SecureAggregation().find_problem([0.5, 0.2, 0.05, 1e-9])
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_a_neighbour_of_negligible_weight_does_not_count() -> None:
     ],
 )
 def test_an_impossible_view_is_refused(members: tuple[ViewMember, ...]) -> None:
-    with pytest.raises(FrameError, match="E430"):
+    with pytest.raises(MessageError, match="E430"):
         unpack_members(pack_members(members, NAMES), NAMES)
 
 
@@ -113,5 +113,5 @@ def test_a_view_is_read_as_it_was_written_and_only_whole() -> None:
     packed = pack_members(MEMBERS, NAMES)
     assert unpack_members(packed, NAMES) == MEMBERS
     for payload, names in ((packed[:-1], NAMES), (packed, NAMES[:3])):
-        with pytest.raises(FrameError, match="E430"):
+        with pytest.raises(MessageError, match="E430"):
             unpack_members(payload, names)

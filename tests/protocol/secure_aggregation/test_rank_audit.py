@@ -26,7 +26,7 @@ def compute_rank(rows: list[Row]) -> int:
     return rank
 
 
-@pytest.mark.parametrize("masked", [False, True])
+@pytest.mark.parametrize("padded", [False, True])
 @pytest.mark.parametrize("order", ["aaaaa", "aabab", "abcde"])
 def test_it_finds_what_rational_arithmetic_finds(order: str, masked: bool) -> None:
     names, draw = list("012345"), np.random.default_rng(len(set(order)))

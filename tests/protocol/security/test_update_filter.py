@@ -14,8 +14,8 @@ from p2pftl.protocol.security.update_filter import (
     OPPOSED,
     OUTLYING,
     TOO_LARGE,
+    filter_models,
     is_part_inverted,
-    screen_models,
 )
 
 LAYOUT = ParameterLayout(
@@ -35,8 +35,8 @@ INITIAL = draw(0)
 OWN, *HONEST = (INITIAL + draw(seed, 0.2) for seed in range(1, 6))
 
 
-def screen(*models: Vector, **options: Any) -> list[str]:
-    return screen_models(models, LAYOUT, ALL, **{"own": OWN, "initial": INITIAL, **options})
+def update_filter(*models: Vector, **options: Any) -> list[str]:
+    return filter_models(models, LAYOUT, ALL, **{"own": OWN, "initial": INITIAL, **options})
 
 
 def scale_tensor(name: str, factor: float) -> Vector:
@@ -51,10 +51,10 @@ def scale_tensor(name: str, factor: float) -> Vector:
     [-OWN, draw(9), 0 * OWN, 30 * OWN, 1e37 * OWN, scale_tensor("variance", 1e4)],
     ids=["inverted", "noise", "zero", "large", "overflowing", "statistics"],
 )
-def test_two_liars_of_six_are_refused_by_a_twin_and_by_the_cloud(
+def test_two_attackers_of_six_are_refused_by_a_twin_and_by_the_cloud(
     lie: Vector, own: Vector | None
 ) -> None:
-    reasons = screen(*HONEST, lie, lie, own=own, initial=None)
+    reasons = update_filter(*HONEST, lie, lie, own=own, initial=None)
     assert [bool(reason) for reason in reasons] == [False] * 4 + [True] * 2
 
 
@@ -62,43 +62,45 @@ def test_each_kind_of_lie_has_its_reason_in_any_order() -> None:
     expected = {0: INVERTED, 1: OUTLYING, 2: TOO_LARGE}
     models = [-OWN, draw(9), 30 * OWN, *HONEST]
     for order in itertools.islice(itertools.permutations(range(7)), 0, None, 211):
-        assert screen(*(models[index] for index in order)) == [expected.get(i, "") for i in order]
+        assert update_filter(*(models[index] for index in order)) == [
+            expected.get(i, "") for i in order
+        ]
 
 
 def test_an_inverted_or_huge_model_is_refused_without_any_honest_neighbour() -> None:
-    assert screen(-OWN) == [INVERTED]
-    assert screen(-OWN, -OWN, -OWN) == [INVERTED] * 3
-    assert screen(1e6 * OWN) == [TOO_LARGE]
+    assert update_filter(-OWN) == [INVERTED]
+    assert update_filter(-OWN, -OWN, -OWN) == [INVERTED] * 3
+    assert update_filter(1e6 * OWN) == [TOO_LARGE]
 
 
 def test_a_twin_that_joins_late_accepts_models_that_have_gone_far() -> None:
     trained = draw(7, 50.0)
     others = [trained + draw(seed) for seed in range(10, 14)]
-    assert screen(*others, own=INITIAL) == [""] * 4
-    assert screen(others[0], own=INITIAL) == [""]
-    assert screen(*others, own=0 * INITIAL, initial=0 * INITIAL) == [""] * 4
+    assert update_filter(*others, own=INITIAL) == [""] * 4
+    assert update_filter(others[0], own=INITIAL) == [""]
+    assert update_filter(*others, own=0 * INITIAL, initial=0 * INITIAL) == [""] * 4
 
 
 def test_a_twin_with_more_images_may_go_further_and_have_larger_sums() -> None:
-    assert screen(*HONEST, 5 * OWN, scale_tensor("counts", 1e6)) == [""] * 6
+    assert update_filter(*HONEST, 5 * OWN, scale_tensor("counts", 1e6)) == [""] * 6
 
 
 def test_nobody_is_an_outlier_without_a_majority() -> None:
     other = draw(8)
-    assert screen(HONEST[0], other) == ["", ""]
-    assert screen(*HONEST[:2], other, other) == [""] * 4
+    assert update_filter(HONEST[0], other) == ["", ""]
+    assert update_filter(*HONEST[:2], other, other) == [""] * 4
 
 
 def test_a_cloud_that_forms_clusters_accepts_a_minority() -> None:
     options = {"own": None, "initial": None, "may_disagree": True}
-    assert screen(*HONEST, -OWN, 30 * OWN, **options) == [""] * 5 + [TOO_LARGE]
+    assert update_filter(*HONEST, -OWN, 30 * OWN, **options) == [""] * 5 + [TOO_LARGE]
 
 
 def test_kinds_are_found_among_the_shared_elements() -> None:
     ranges = LAYOUT.ranges(["gain", "head", "counts"])
     models = [*HONEST, scale_tensor("counts", -1e6), scale_tensor("head", -1)]
     shared = [gather_ranges(model, ranges) for model in models]
-    reasons = screen_models(shared, LAYOUT, ranges, own=gather_ranges(OWN, ranges))
+    reasons = filter_models(shared, LAYOUT, ranges, own=gather_ranges(OWN, ranges))
     assert reasons == [""] * 5 + [OPPOSED]
 
 

@@ -1,4 +1,4 @@
-"""Each frame is accepted once.
+"""Each message is accepted once.
 
 What was refused leaves no trace; what is taken out comes in one order whatever order it came in.
 """
@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pftl.errors import FrameError
+from p2pftl.errors import MessageError
 from p2pftl.protocol.interfaces import DecodedPayload
 from p2pftl.protocol.transport.mailbox import (
     DUPLICATE_WINDOW,
@@ -20,58 +20,58 @@ from p2pftl.protocol.transport.mailbox import (
     ReceivedUpdate,
     keep_latest_updates,
 )
-from tests.protocol.mail import PART, frame, header, mailbox
+from tests.protocol.mail import PART, header, mailbox, message
 
 POISON = PART.copy()
 POISON[0] = math.nan
 
 
 def get_refusal_code(box: Mailbox, part=PART, **changes: object) -> str:
-    with pytest.raises(FrameError) as caught:
-        box.accept(*frame(part, **changes), 5.0)
+    with pytest.raises(MessageError) as caught:
+        box.accept(*message(part, **changes), 5.0)
     return caught.value.code
 
 
-def test_a_frame_is_accepted_once() -> None:
+def test_a_message_is_accepted_once() -> None:
     box = mailbox()
-    box.accept(*frame(seq=3), 5.0)
+    box.accept(*message(seq=3), 5.0)
     assert get_refusal_code(box, seq=3) == "E407"
     assert get_refusal_code(box, seq=3, round=9) == "E407"
-    box.accept(*frame(seq=4), 5.0)
-    box.accept(*frame(seq=3, sender="ct-03"), 5.0)
+    box.accept(*message(seq=4), 5.0)
+    box.accept(*message(seq=3, sender="ct-03"), 5.0)
 
 
-def test_overtaken_frames_are_accepted() -> None:
+def test_overtaken_messages_are_accepted() -> None:
     box = mailbox()
     for seq in (9, 2, 5):
-        box.accept(*frame(seq=seq), 5.0)
+        box.accept(*message(seq=seq), 5.0)
 
 
-def test_frames_from_before_a_revival_are_refused_and_numbers_start_again() -> None:
+def test_messages_from_before_a_revival_are_refused_and_numbers_start_again() -> None:
     box = mailbox()
-    box.accept(*frame(seq=3), 5.0)
-    box.accept(*frame(seq=3, incarnation=2), 5.0)
+    box.accept(*message(seq=3), 5.0)
+    box.accept(*message(seq=3, incarnation=2), 5.0)
     assert get_refusal_code(box, seq=4) == "E408"
     assert get_refusal_code(box, seq=3, incarnation=2) == "E407"
 
 
-def test_a_refused_frame_leaves_no_trace() -> None:
+def test_a_refused_message_leaves_no_trace() -> None:
     box = mailbox()
-    box.accept(*frame(seq=1), 5.0)
+    box.accept(*message(seq=1), 5.0)
     assert get_refusal_code(box, POISON, seq=2, incarnation=5) == "E415"
     assert get_refusal_code(box, PART[:4], seq=3, incarnation=5) == "E414"
     assert box.incarnations == {"ct-02": 1}
-    box.accept(*frame(seq=2), 5.0)
+    box.accept(*message(seq=2), 5.0)
 
 
-def test_an_old_frame_is_refused_however_much_came_since() -> None:
+def test_an_old_message_is_refused_however_much_came_since() -> None:
     box = mailbox()
     for seq in range(2 * DUPLICATE_WINDOW + 10):
-        box.accept(*frame(seq=seq), 5.0)
+        box.accept(*message(seq=seq), 5.0)
     for seq in (0, 1, DUPLICATE_WINDOW, 2 * DUPLICATE_WINDOW):
         assert get_refusal_code(box, seq=seq) == "E407"
     assert len(box.seen["ct-02"].numbers) <= DUPLICATE_WINDOW
-    box.accept(*frame(seq=2 * DUPLICATE_WINDOW + 10), 5.0)
+    box.accept(*message(seq=2 * DUPLICATE_WINDOW + 10), 5.0)
 
 
 updates = st.builds(

@@ -1,5 +1,5 @@
-"""A frame is believed after every check, refused by the code of TRUST.md section 8 (M), and nothing
-but FrameRefused ever escapes.
+"""A message is believed after every check, refused by the code of TRUST.md section 8 (M), and
+nothing but MessageRefused ever escapes.
 """
 
 from __future__ import annotations
@@ -17,36 +17,36 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from p2pftl.errors import FrameError
-from p2pftl.events import FrameRefused
-from p2pftl.protocol.event_queue import Message
+from p2pftl.errors import MessageError
+from p2pftl.events import MessageRefused
+from p2pftl.protocol.event_queue import Envelope
 from p2pftl.protocol.interfaces import LIFECYCLES
 from p2pftl.protocol.transport.messages import (
-    FRAME_PREFIX,
-    FRAME_VERSION,
     MAX_HEADER_BYTES,
-    FrameHeader,
+    MESSAGE_PREFIX,
+    MESSAGE_VERSION,
+    MessageHeader,
     hash_payload,
     header_to_dict,
-    pack_frame_header,
-    read_frame_header,
+    pack_message_header,
+    read_message_header,
 )
 from p2pftl.protocol.transport.value_checks import check_magnitudes
 from p2pftl.scanner.qa.lifecycle import LIFECYCLE_TRANSITIONS
 from p2pftl.world.topologies import Ring
-from tests.protocol.mail import EXPECTED, PART, WHOLE, altered, frame, header, mailbox, wrapped
+from tests.protocol.mail import EXPECTED, PART, WHOLE, altered, header, mailbox, message, wrapped
 from tests.toys import LAYOUT, Toy, toy
 
-HEAD, PAYLOAD = frame()
+HEAD, PAYLOAD = message()
 SIZE = PAYLOAD.nbytes
-BODY = HEAD[FRAME_PREFIX.size :]
+BODY = HEAD[MESSAGE_PREFIX.size :]
 
 
 def code(head: bytes, payload: memoryview | bytes = PAYLOAD) -> str:
-    """The code a frame is refused by, "" if it is accepted."""
+    """The code a message is refused by, "" if it is accepted."""
     try:
         mailbox().accept(head, memoryview(payload), 5.0)
-    except FrameError as refusal:
+    except MessageError as refusal:
         return refusal.code
     return ""
 
@@ -55,12 +55,12 @@ def with_(**changes: Any) -> str:
     return code(*altered(lambda plain: {**plain, **changes}))
 
 
-def test_a_good_frame_says_what_was_sent() -> None:
-    assert read_frame_header(HEAD, PAYLOAD, EXPECTED) == header()
+def test_a_good_message_says_what_was_sent() -> None:
+    assert read_message_header(HEAD, PAYLOAD, EXPECTED) == header()
     assert (mailbox().accept(HEAD, PAYLOAD, 5.0).payload.values == PART).all()
 
 
-def test_short_cut_and_lengthened_frames_are_e401() -> None:
+def test_short_cut_and_lengthened_messages_are_e401() -> None:
     for end in range(len(HEAD)):
         assert code(HEAD[:end]) == "E401"
     assert code(b"") == "E401"
@@ -76,15 +76,15 @@ def test_anything_but_our_magic_is_e402_pickle_too() -> None:
 
 
 def test_another_version_is_e403() -> None:
-    assert code(wrapped(BODY, SIZE, version=FRAME_VERSION + 1)) == "E403"
-    assert code(wrapped(BODY, SIZE, version=FRAME_VERSION - 1)) == "E403"
+    assert code(wrapped(BODY, SIZE, version=MESSAGE_VERSION + 1)) == "E403"
+    assert code(wrapped(BODY, SIZE, version=MESSAGE_VERSION - 1)) == "E403"
 
 
 def test_what_claims_to_be_too_long_is_e404_before_it_is_read() -> None:
     assert code(wrapped(BODY, SIZE, said=MAX_HEADER_BYTES + 1)) == "E404"
     assert code(wrapped(BODY, 2**63)) == "E404"
-    with pytest.raises(FrameError, match="E404"):
-        pack_frame_header(header(run="r" * 5000), np.zeros(0, np.uint8))
+    with pytest.raises(MessageError, match="E404"):
+        pack_message_header(header(run="r" * 5000), np.zeros(0, np.uint8))
 
 
 def test_an_unknown_sender_is_e405_also_oneself() -> None:
@@ -103,7 +103,7 @@ def test_another_run_or_receiver_is_e410() -> None:
     assert with_(run="other") == with_(receiver="ct-03") == "E410"
 
 
-@pytest.mark.parametrize("key", list(FrameHeader.__dataclass_fields__))
+@pytest.mark.parametrize("key", list(MessageHeader.__dataclass_fields__))
 def test_a_missing_key_and_one_of_another_type_are_e412(key: str) -> None:
     assert (
         code(*altered(lambda plain: {name: value for name, value in plain.items() if name != key}))
@@ -219,8 +219,8 @@ def test_another_codec_or_payload_size_is_e414() -> None:
 def test_a_number_that_is_not_finite_is_e415(bad: float) -> None:
     part = PART.copy()
     part[5] = bad
-    assert code(*frame(part)) == "E415"
-    with pytest.raises(FrameError, match="E415"):
+    assert code(*message(part)) == "E415"
+    with pytest.raises(MessageError, match="E415"):
         check_magnitudes(part)
 
 
@@ -275,7 +275,7 @@ def test_an_unknown_fingerprint_and_all_ways_of_a_devices_life_are_good_signs() 
     assert set(LIFECYCLES) == {"unknown", *LIFECYCLE_TRANSITIONS}
 
 
-def test_a_frame_without_an_update_is_believed_with_quality_0_only() -> None:
+def test_a_message_without_an_update_is_believed_with_quality_0_only() -> None:
     nothing, silent = np.zeros(0, np.uint8), ((), 0.0, "quarantined", "soft")
     about = {"ranges": (), "sha256": hash_payload(nothing)}
 
@@ -303,7 +303,7 @@ def test_a_frame_without_an_update_is_believed_with_quality_0_only() -> None:
 
 def test_part_of_the_tensors_can_travel() -> None:
     part = PART[2:7]
-    assert read_frame_header(*frame(part, ranges=((2, 4), (6, 9))), EXPECTED).ranges == (
+    assert read_message_header(*message(part, ranges=((2, 4), (6, 9))), EXPECTED).ranges == (
         (2, 4),
         (6, 9),
     )
@@ -316,8 +316,8 @@ def test_refusals_tell_nothing_of_what_was_sent() -> None:
         altered(lambda plain: {**plain, secret: 1}),
         (secret.encode() * 4, PAYLOAD),
     ):
-        with pytest.raises(FrameError) as caught:
-            read_frame_header(head, memoryview(payload), EXPECTED)
+        with pytest.raises(MessageError) as caught:
+            read_message_header(head, memoryview(payload), EXPECTED)
         assert secret not in str(caught.value)
 
 
@@ -349,7 +349,7 @@ def test_heads_with_bytes_changed_anywhere_are_accepted_or_refused_nothing_else(
 @given(
     body=chunks
     | st.dictionaries(
-        st.text(max_size=9) | st.sampled_from(list(FrameHeader.__dataclass_fields__)),
+        st.text(max_size=9) | st.sampled_from(list(MessageHeader.__dataclass_fields__)),
         plain_values,
         max_size=20,
     ).map(msgpack.packb)
@@ -359,7 +359,7 @@ def test_any_header_bytes_are_refused(body: bytes) -> None:
 
 
 @settings(deadline=None, max_examples=300)
-@given(key=st.sampled_from(list(FrameHeader.__dataclass_fields__)), value=plain_values)
+@given(key=st.sampled_from(list(MessageHeader.__dataclass_fields__)), value=plain_values)
 def test_any_value_of_any_key_is_accepted_or_refused_nothing_else(key: str, value: Any) -> None:
     with_(**{key: value})
 
@@ -386,7 +386,7 @@ class Effort:
     def __exit__(self, *_: object) -> None:
         sys.setprofile(None)
 
-    def _count(self, frame: object, event: str, what: object) -> None:
+    def _count(self, message: object, event: str, what: object) -> None:
         self.calls += event.endswith("call")
 
 
@@ -409,13 +409,13 @@ def test_the_dearest_headers_cost_a_bounded_effort() -> None:
 
 
 def altered_body(**changes: Any) -> bytes:
-    return altered(lambda plain: {**plain, **changes})[0][FRAME_PREFIX.size :]
+    return altered(lambda plain: {**plain, **changes})[0][MESSAGE_PREFIX.size :]
 
 
 @pytest.mark.slow
 @settings(deadline=None, max_examples=50_000)
 @given(data=st.data())
-def test_fifty_thousand_mutated_frames_are_refused_with_little_effort_and_memory(
+def test_fifty_thousand_mutated_messages_are_refused_with_little_effort_and_memory(
     data: st.DataObject,
 ) -> None:
     mutated = bytearray(HEAD)
@@ -432,8 +432,8 @@ def test_fifty_thousand_mutated_frames_are_refused_with_little_effort_and_memory
 
 def test_a_header_too_long_to_be_accepted_is_not_sent() -> None:
     many = tuple((2 * k, 2 * k + 1) for k in range(2000))
-    with pytest.raises(FrameError, match="E404"):
-        pack_frame_header(header(ranges=many), np.zeros(0, np.uint8))
+    with pytest.raises(MessageError, match="E404"):
+        pack_message_header(header(ranges=many), np.zeros(0, np.uint8))
 
 
 def test_the_hash_is_that_of_the_payload() -> None:
@@ -460,9 +460,9 @@ def test_a_payload_hashed_in_this_process_is_not_hashed_again_and_any_other_is()
     assert code_of(run, elsewhere) == code_of(run, parcel) == ""
 
 
-def code_of(run: Toy, parcel: Message) -> str:
+def code_of(run: Toy, parcel: Envelope) -> str:
     """How twin b takes it."""
     receiver = run("b")
     receiver.post(parcel)
     (event,) = receiver.advance(1e9).events
-    return event.code if isinstance(event, FrameRefused) else ""
+    return event.code if isinstance(event, MessageRefused) else ""

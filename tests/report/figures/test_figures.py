@@ -36,7 +36,7 @@ OTHER_NAMES = {
     "test accuracy of each twin": "accuracy_by_twin",
     "Test accuracy: seeds": "accuracy_by_variant",
     "Mean test accuracy against bytes": "accuracy_by_bytes",
-    "Accuracy on the test patients": "trust_ct-02",
+    "Accuracy on the test patients": "recovery_ct-02",
     "topology": "topology",
     "timeline": "timeline",
     "bytes sent": "traffic",
@@ -203,7 +203,7 @@ def test_figures_go_with_their_run_but_the_users_files_stay(tmp_path, how):
 
 def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
     planned, *rest = watched(twins=3, rounds=4, exchange=True)
-    planned = replace(planned, facts={**planned.facts, "trust": {"limit": 0.6, "day_s": 2.0}})
+    planned = replace(planned, facts={**planned.facts, "recovery": {"limit": 0.6, "day_s": 2.0}})
     change = events.IncidentBegan(t=20.0, twin="ct-02", kind="kernel_change", text="new kernel")
     device_run = recorded(tmp_path, sorted([planned, change, *rest], key=lambda event: event.t))
     figures = list_figures(device_run)
@@ -213,13 +213,15 @@ def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
     page = (device_run / "twins" / "ct-02.html").read_text("utf-8")
     assert page.count('"chart-title"') >= 8
     assert_every_chart_is_a_figure(page, figures, "ct-02")
-    trust = [row for row in read_rows(figures["trust_ct-02"], tmp_path) if row["series"] == "ct-02"]
+    trust = [
+        row for row in read_rows(figures["recovery_ct-02"], tmp_path) if row["series"] == "ct-02"
+    ]
     *_, last = (
         e for e in rest if isinstance(e, events.Scored) and (e.twin, e.split) == ("ct-02", "test")
     )
     assert float(trust[-1]["days_since_change"]) == pytest.approx((last.t - 20) / 2)
     assert float(trust[-1]["value"]) == pytest.approx(last.metrics["accuracy"])
-    assert_readable(figures["trust_ct-02"])
+    assert_readable(figures["recovery_ct-02"])
     water = [row for row in read_rows(figures["ct-02/water"], tmp_path) if row["series"] == "value"]
     measured = run_report.load_report_data(device_run).history.devices["ct-02"].qa_measurements
     assert [float(row["value"]) for row in water] == pytest.approx([qa.mean for qa in measured])

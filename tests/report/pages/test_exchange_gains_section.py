@@ -22,7 +22,7 @@ from p2pftl.report.figures import list_figures
 from p2pftl.report.pages import run_report
 from p2pftl.report.terminal.console_log import describe_run_progress
 from p2pftl.results import record
-from p2pftl.results.exchange_gains import TransferLedger, compute_merge_gain, sum_exchange_stats
+from p2pftl.results.exchange_gains import ExchangeGains, compute_merge_gain, sum_exchange_stats
 from p2pftl.results.run_state import RunState
 from p2pftl.results.summary import RunSummary
 from p2pftl.strategies.gates import GainGate, MeasuringGate
@@ -73,10 +73,10 @@ def summarize_outcome(outcome: Outcome) -> dict[str, Any]:
 
 
 def test_the_totals_are_the_sums_of_the_edges_and_of_what_was_told(gated: Outcome) -> None:
-    ledger = summarize_outcome(gated)["ledger"]
-    entries = [entry for event in gated.of(facts.ExchangeMeasured) for entry in event.ledger]
+    ledger = summarize_outcome(gated)["exchange_gains"]
+    entries = [entry for event in gated.of(facts.ExchangeMeasured) for entry in event.decisions]
     edges = [edge for by_sender in ledger["edges"].values() for edge in by_sender.values()]
-    for key in ("offered", "accepted", "refused", "measured", "negative", "frames", "bytes"):
+    for key in ("offered", "accepted", "refused", "measured", "negative", "messages", "bytes"):
         assert ledger[key] == sum(edge[key] for edge in edges)
     assert ledger["offered"] == ledger["accepted"] + ledger["refused"] == len(entries)
     assert ledger["negative"] == sum(entry["gain"] < 0 for entry in entries) == ledger["refused"]
@@ -86,8 +86,8 @@ def test_the_totals_are_the_sums_of_the_edges_and_of_what_was_told(gated: Outcom
         (compute_merge_gain(event, CLASSIFICATION_METRICS["loss"]) or 0.0) < 0
         for event in gated.of(facts.ExchangeMeasured)
     )
-    heard = [event for event in gated.of(facts.FrameHeard) if event.twin != "cloud"]
-    assert ledger["frames"] == len(heard) == ledger["offered"], "nothing was lost or late here"
+    heard = [event for event in gated.of(facts.MessageReceived) if event.twin != "cloud"]
+    assert ledger["messages"] == len(heard) == ledger["offered"], "nothing was lost or late here"
     assert ledger["bytes"] == sum(event.bytes for event in heard)
     assert json.dumps(ledger)
 
@@ -95,7 +95,7 @@ def test_the_totals_are_the_sums_of_the_edges_and_of_what_was_told(gated: Outcom
 def test_without_a_gate_there_is_no_ledger_and_no_section(tmp_path: Path) -> None:
     plain = play(run(None), tmp_path / "run")
     plain.events = [make_planned_event(None), *plain.events]
-    assert "ledger" not in summarize_outcome(plain)
+    assert "exchange_gains" not in summarize_outcome(plain)
     assert "exchanges gained" not in section(plain, tmp_path)
 
 
@@ -109,7 +109,7 @@ def section(outcome: Outcome, folder: Path) -> str:
 def test_the_report_shows_who_gained_by_whom_and_names_the_worst(
     gated: Outcome, tmp_path: Path
 ) -> None:
-    ledger = summarize_outcome(gated)["ledger"]
+    ledger = summarize_outcome(gated)["exchange_gains"]
     text = (
         section(gated, tmp_path)
         .partition("<h2>What the exchanges gained</h2>")[2]
@@ -159,7 +159,7 @@ def test_many_twins_get_a_table_and_no_map(tmp_path: Path) -> None:
             twin="ct-01",
             round=0,
             metric="accuracy",
-            ledger=(entry,),
+            decisions=(entry,),
             before=None,
             after=None,
         )
@@ -181,8 +181,8 @@ def test_the_plain_lines_count_what_was_kept_out(gated: Outcome) -> None:
 
 
 def test_an_empty_account_has_no_mean() -> None:
-    assert sum_exchange_stats(TransferLedger().edges.values()).mean_gain is None
-    assert TransferLedger().to_dict()["merge_gain"] is None
+    assert sum_exchange_stats(ExchangeGains().edges.values()).mean_gain is None
+    assert ExchangeGains().to_dict()["merge_gain"] is None
 
 
 # ---------------------------------------------------------------------- on a real network
@@ -264,6 +264,6 @@ def test_a_gate_protects_real_twins_from_one_with_swapped_labels(tmp_path: Path)
         entry
         for event in gated.of(facts.ExchangeMeasured)
         if event.twin != BAD and event.round >= 3
-        for entry in event.ledger
+        for entry in event.decisions
     ]
     assert not any(entry["accepted"] for entry in late if entry["sender"] == BAD)

@@ -24,7 +24,7 @@ from p2pftl.results.history import (
     build_history,
 )
 from p2pftl.results.summary import RunSummary, write_summary
-from tests.report.staged import FRAME, png, save, staged
+from tests.report.staged import MESSAGE, png, save, staged
 
 VOID = {"meta", "img"}
 DRAWN = {"line", "path", "rect", "circle"}
@@ -107,7 +107,9 @@ def test_pictures_of_results_are_not_called_detections_in_other_tasks(tmp_path):
 def test_one_of_a_thing_has_no_plural(tmp_path):
     text = re.sub("<style>.*</style>|<[^>]*>", " ", write_report(save(tmp_path, twins=1, rounds=1)))
     assert "1 round" in text
-    assert not re.findall(r"(?<![\d.,-])\b(?:1|[Oo]ne) (?:round|twin|frame|time|edge|day)s\b", text)
+    assert not re.findall(
+        r"(?<![\d.,-])\b(?:1|[Oo]ne) (?:round|twin|message|time|edge|day)s\b", text
+    )
 
 
 def test_the_report_tells_the_whole_run_in_one_small_file(tmp_path):
@@ -133,7 +135,7 @@ def test_the_report_tells_the_whole_run_in_one_small_file(tmp_path):
     assert text.count("data:image/png;base64,") == 8
 
 
-def test_the_traffic_section_says_what_a_frame_holds_and_what_accuracy_the_bytes_bought(tmp_path):
+def test_the_traffic_section_says_what_a_message_holds_and_what_accuracy_the_bytes_bought(tmp_path):
     text = (
         write_report(save(tmp_path / "run")).partition("<h2>Traffic</h2>")[2].partition("<h2>")[0]
     )
@@ -141,7 +143,7 @@ def test_the_traffic_section_says_what_a_frame_holds_and_what_accuracy_the_bytes
     assert "no exchange" in text
     assert "<td>half</td>" in text
     assert f"{4 * 47_936 / 1000:.0f} kB" in text
-    assert f"{100 * 400 / (FRAME - 400):.2f} % of the payload" in text
+    assert f"{100 * 400 / (MESSAGE - 400):.2f} % of the payload" in text
     (tmp_path / "alone").mkdir()
     alone = write_report(recorded(tmp_path / "alone", staged(exchange=False, rounds=3)))
     assert "against bytes sent" not in alone
@@ -257,8 +259,8 @@ def test_names_from_a_scenario_cannot_break_the_page(tmp_path):
             labels=(1, 2),
         ),
         events.IncidentBegan(t=0.5, twin=evil, kind=evil, text=evil),
-        events.FrameSent(t=0.6, twin=evil, to="b", round=1, bytes=9, arrives=None, lost=evil),
-        events.FrameRefused(t=0.7, twin=evil, sender="b", round=1, code="E415", reason=evil),
+        events.MessageSent(t=0.6, twin=evil, to="b", round=1, bytes=9, arrives=None, lost=evil),
+        events.MessageRefused(t=0.7, twin=evil, sender="b", round=1, code="E415", reason=evil),
         events.Scored(
             t=1.0,
             twin=evil,
@@ -320,7 +322,7 @@ def test_a_revived_twin_counts_once_per_round():
 
 
 def test_rounds_counted_from_zero_are_drawn_from_one():
-    stream = [events.FitStarted(t=0.0, twin="a", round=0, until=1.0)]
+    stream = [events.TrainingStarted(t=0.0, twin="a", round=0, until=1.0)]
     stream += [
         events.Scored(t=float(k), twin="a", round=k, split="test", metrics={"accuracy": 0.5})
         for k in range(3)

@@ -22,17 +22,17 @@ seed: 1
 rounds: 1
 topology: {use: ring, twins: 2}
 data:
-  {use: phantom_boxes, task: nodule, patients: 8, slices: 1, size: 64, test: 0.3, validation: 0.3}
+  {use: synthetic_boxes, task: nodule, patients: 8, slices: 1, size: 64, test: 0.3, validation: 0.3}
 task: {use: detection, channels: 8, hidden: 16, proposals: 16, sampled: 8}
-fit: {optimizer: adam, lr: 0.001, batch: 2}
+training: {optimizer: adam, lr: 0.001, batch: 2}
 device: {}
 """
 Run = Callable[[str], Path]
 
 
 @pytest.fixture
-def run(tmp_path: Path, phantoms: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    monkeypatch.setenv("P2PFTL_CACHE", str(phantoms))
+def run(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+    monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
 
     def finished(name: str) -> Path:
         file = tmp_path / "finding.yaml"
@@ -95,7 +95,7 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
     ("change", "problem"),
     [
         ("task=classification", "these are images with boxes, and task: classification"),
-        ("data={use: phantom}", "task: detection learns from images with boxes"),
+        ("data={use: synthetic_ct}", "task: detection learns from images with boxes"),
         ("arrivals={}", "new studies have no boxes"),
         ("feature_cache={spill: true}", "for classifiers"),
         ("compute={batch_heads: true}", "for classifiers"),
@@ -105,7 +105,7 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
         ("model={backbone: resnet18}", "its own backbone"),
         ("knowledge={use: mutual}", "learn no common classes"),
         ("cloud={use: ifca}", "for classifiers"),
-        ("fit={views: 2}", "shifts each image anew"),
+        ("training={views: 2}", "shifts each image anew"),
     ],
 )
 def test_what_is_built_for_classifiers_is_refused_beside_a_detector(

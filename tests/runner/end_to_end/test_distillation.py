@@ -12,7 +12,7 @@ import pytest
 from p2pftl import events
 from p2pftl.learning.config import FeatureCache, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.learning.distillation.losses import fit_with_teachers
+from p2pftl.learning.distillation.losses import train_with_teachers
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import Teacher
 from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
@@ -121,7 +121,7 @@ def test_the_fit_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path) -> 
     second = {}
     for name in NAMES:
         tutors = [Teacher(peer, first[peer], 0.25, 16) for peer in NAMES if peer != name]
-        second[name] = fit_with_teachers(
+        second[name] = train_with_teachers(
             pupil(name, first[name], 1), tutors, knowledge, lesson, Full()
         ).vector
     outcome = play(make_distilling_run(knowledge, rounds=2), tmp_path)
@@ -141,7 +141,7 @@ def test_without_weight_it_is_learning_without_tutors_bit_for_bit(tmp_path: Path
 
 def test_learning_from_tutors_takes_its_time(tmp_path: Path) -> None:
     times = [
-        play(make_distilling_run(knowledge), tmp_path).of(events.Fitted)[-1].t
+        play(make_distilling_run(knowledge), tmp_path).of(events.TrainingFinished)[-1].t
         for knowledge in (None, Distil(), Mutual())
     ]
     link = 0.2  # at most, of three rounds

@@ -17,16 +17,16 @@ SKEWED: dict[str, Any] = {
     "rounds": 2,
     "topology": {"use": "complete", "twins": 3},
     "data": {
-        "use": "phantom",
+        "use": "synthetic_ct",
         "patients": 24,
         "slices": 1,
         "test": 0.3,
         "split": {"use": "dirichlet", "alpha": 0.5},
     },
-    "fit": {"lr": 0.001, "steps": 1},
+    "training": {"lr": 0.001, "steps": 1},
     "transfer": "head",
 }
-HEAD = {"use": "discriminant", "min_images_per_class": 1}
+HEAD = {"use": "lda", "min_images_per_class": 1}
 
 
 def run_skewed(folder: Path, **changes: Any) -> Ran:
@@ -36,16 +36,18 @@ def run_skewed(folder: Path, **changes: Any) -> Ran:
 
 
 def test_twins_without_exchange_keep_the_head_from_class_sums(tmp_path: Path) -> None:
-    control = run_skewed(tmp_path / "control", knowledge=HEAD, control=True).summary["control"]
+    local_baseline = run_skewed(
+        tmp_path / "local_baseline", knowledge=HEAD, local_baseline=True
+    ).summary["local_baseline"]
     alone = run_skewed(
         tmp_path / "alone", knowledge={**HEAD, "min_images_per_class": 99}, partners="none"
     ).summary
     trained = run_skewed(tmp_path / "trained", partners="none").summary
-    assert control["mean"]["loss"] == pytest.approx(alone["mean"]["loss"])
+    assert local_baseline["mean"]["loss"] == pytest.approx(alone["mean"]["loss"])
     assert alone["mean"]["loss"] != pytest.approx(trained["mean"]["loss"])
 
 
-@pytest.mark.parametrize("knowledge", [HEAD, "scaffold", {"use": "closed_form", "rounds": 2}])
+@pytest.mark.parametrize("knowledge", [HEAD, "scaffold", {"use": "fed3r", "rounds": 2}])
 def test_the_model_of_the_cloud_is_scored_as_the_twins_score_it(
     knowledge: Any, tmp_path: Path
 ) -> None:
@@ -56,7 +58,7 @@ def test_the_model_of_the_cloud_is_scored_as_the_twins_score_it(
 def test_intervals_of_own_patients_are_drawn_from_answers_with_the_own_prior(
     tmp_path: Path,
 ) -> None:
-    ran = run_skewed(tmp_path, fit={**SKEWED["fit"], "own_prior": True})
+    ran = run_skewed(tmp_path, training={**SKEWED["training"], "own_prior": True})
     reported = ran.summary["mean"]["own_accuracy"]
     assert reported > run_skewed(tmp_path / "plain").summary["mean"]["own_accuracy"]
     predictions = collect_run_result("base", 3, ran.summary, ran.events()).predictions
@@ -68,7 +70,7 @@ def test_intervals_of_own_patients_are_drawn_from_answers_with_the_own_prior(
 def test_own_patients_score_the_same_among_all_as_apart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    changes = {"knowledge": HEAD, "fit": {**SKEWED["fit"], "own_prior": True}}
+    changes = {"knowledge": HEAD, "training": {**SKEWED["training"], "own_prior": True}}
     among_all = run_skewed(tmp_path / "all", **changes)
     monkeypatch.setattr(Shard, "find_own_test_rows", lambda _: ())
     assert run_skewed(tmp_path / "apart", **changes).digest == among_all.digest

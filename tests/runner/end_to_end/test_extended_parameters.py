@@ -21,13 +21,13 @@ from p2pftl.errors import ScenarioError
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
-from p2pftl.protocol.event_queue import Message
-from p2pftl.protocol.transport.messages import read_frame_header
+from p2pftl.protocol.event_queue import Envelope
+from p2pftl.protocol.transport.messages import read_message_header
 from p2pftl.scenario.load import load_scenario
 from p2pftl.strategies.keep import ReplaceOwn
-from p2pftl.strategies.knowledge.policies import Discriminant, Prototypes, Proxy, extend_layout
+from p2pftl.strategies.knowledge.policies import LdaHead, Prototypes, Proxy, extend_layout
 from p2pftl.strategies.partners import AllNeighbours, NoPartners, OnePeerExponential
-from p2pftl.tasks.classification.discriminant import DiscriminantTask
+from p2pftl.tasks.classification.lda import LdaTask
 from p2pftl.tasks.classification.prototypes import PrototypeTask
 from p2pftl.tasks.classification.proxy import ProxyTask
 from p2pftl.world.incidents import Crash
@@ -52,8 +52,8 @@ class Extended(Teach):
         layout = extend_layout(MODEL.layout, ModelSpec(), policy)
         if isinstance(policy, Proxy):
             return ProxyTask(task, policy, layout, MATE, FIRST)
-        if isinstance(policy, Discriminant):
-            return DiscriminantTask(task, policy, layout)
+        if isinstance(policy, LdaHead):
+            return LdaTask(task, policy, layout)
         assert isinstance(policy, Prototypes)
         return PrototypeTask(task, policy, layout)
 
@@ -74,7 +74,7 @@ EXTENSIONS: dict[str, Any] = {
     "proxy": (Proxy(), PROXYFL),
     "prototypes": (Prototypes(), {}),
     "share_model": (Prototypes(weight=5, share_model=True), {}),
-    "discriminant": (Discriminant(min_images_per_class=1), {}),
+    "lda": (LdaHead(min_images_per_class=1), {}),
 }
 
 
@@ -92,39 +92,41 @@ def test_a_run_with_entries_behind_the_model_is_the_same_whatever_the_order(
     assert all((one.vectors[name][:size] != alone.vectors[name][:size]).any() for name in NAMES)
 
 
-def wired(run: Toy, folder: Path) -> list[Message]:
+def wired(run: Toy, folder: Path) -> list[Envelope]:
     swarm = Wire()
     conduct(run, swarm, folder)
-    return swarm.frames
+    return swarm.messages
 
 
 @pytest.mark.parametrize("transfer", [Full(), Head()], ids=repr)
-def test_no_frame_holds_any_entry_of_a_private_model(transfer: Transfer, tmp_path: Path) -> None:
+def test_no_message_holds_any_entry_of_a_private_model(transfer: Transfer, tmp_path: Path) -> None:
     run = behind(Proxy(), transfer, **PROXYFL)
     layout = extend_layout(MODEL.layout, ModelSpec(), Proxy())
-    frames = wired(run, tmp_path)
-    assert len(frames) == 4 * 3
-    for frame in frames:
-        assert frame.payload is not None
-        header = read_frame_header(
-            frame.head, frame.payload.data, run.terms.frame_expectation(frame.receiver, layout)
+    messages = wired(run, tmp_path)
+    assert len(messages) == 4 * 3
+    for message in messages:
+        assert message.payload is not None
+        header = read_message_header(
+            message.head,
+            message.payload.data,
+            run.terms.message_expectation(message.receiver, layout),
         )
         assert header.ranges[0][0] >= MODEL.layout.size
-        assert frame.payload.nbytes == 4 * sum(stop - start for start, stop in header.ranges)
+        assert message.payload.nbytes == 4 * sum(stop - start for start, stop in header.ranges)
 
 
 def test_the_values_on_the_wire_are_the_proxys_and_not_the_private_ones(tmp_path: Path) -> None:
-    """The first frames, against the fit that made them."""
+    """The first messages, against the fit that made them."""
     run = behind(Proxy(), **PROXYFL)
-    for frame in wired(run, tmp_path)[:4]:
-        assert frame.payload is not None
-        task = Extended(Proxy())(frame.sender, 1, 0.0)
-        vector = task.fit(task.initial_parameters(), 0, CurrentData(), None).vector
+    for message in wired(run, tmp_path)[:4]:
+        assert message.payload is not None
+        task = Extended(Proxy())(message.sender, 1, 0.0)
+        vector = task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
         size = MODEL.layout.size
-        assert frame.payload.tobytes() == vector[size:].tobytes()
+        assert message.payload.tobytes() == vector[size:].tobytes()
         private = MODEL.layout.unflatten(vector[:size])
         assert not any(
-            tensor.tobytes() in frame.payload.tobytes()
+            tensor.tobytes() in message.payload.tobytes()
             for name, tensor in private.items()
             if name.endswith("weight")
         )
@@ -162,7 +164,7 @@ def test_a_twin_holds_the_proxy_of_its_sender_after_a_round_and_its_own_private_
     fitted = {}
     for name in NAMES:
         task = Extended(Proxy())(name, 1, 0.0)
-        fitted[name] = task.fit(task.initial_parameters(), 0, CurrentData(), None).vector
+        fitted[name] = task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
     for number, name in enumerate(NAMES):
         assert outcome.vectors[name][:size].tobytes() == fitted[name][:size].tobytes()
         assert outcome.vectors[name][size:].tobytes() == fitted[NAMES[number - 1]][size:].tobytes()
@@ -170,8 +172,8 @@ def test_a_twin_holds_the_proxy_of_its_sender_after_a_round_and_its_own_private_
 
 def test_prototypes_alone_leave_models_private_and_messages_small(tmp_path: Path) -> None:
     run = behind(Prototypes(), rounds=2)
-    frames = wired(run, tmp_path)
-    assert {frame.payload.nbytes for frame in frames if frame.payload is not None} == {
+    messages = wired(run, tmp_path)
+    assert {message.payload.nbytes for message in messages if message.payload is not None} == {
         4 * (2 * 192 + 2)
     }
 
@@ -185,7 +187,7 @@ def test_after_the_last_merge_all_hold_the_count_weighted_prototypes_of_everybod
     for name in NAMES:
         task = Extended(Prototypes(min_images_per_class=1))(name, 1, 0.0)
         told.append(
-            task.fit(task.initial_parameters(), 0, CurrentData(), None)
+            task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
             .vector[size:]
             .astype(np.float64)
         )
@@ -202,12 +204,14 @@ def test_on_a_complete_graph_moments_are_soon_those_of_all_images(tmp_path: Path
     """Four twins with equal weights hold a quarter of everybody's sum after each merge, whatever
     they hold themselves.
     """
-    policy = Discriminant(min_images_per_class=1)
+    policy = LdaHead(min_images_per_class=1)
     outcome = play(behind(policy, rounds=1), tmp_path)
     size = MODEL.layout.size
     tasks = [Extended(policy)(name, 1, 0.0) for name in NAMES]
     own = [
-        task.fit(task.initial_parameters(), 0, CurrentData(), None).vector[size:].astype(np.float64)
+        task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
+        .vector[size:]
+        .astype(np.float64)
         for task in tasks
     ]
     for name in NAMES:
@@ -221,25 +225,25 @@ TINY: dict[str, Any] = {
     "seed": 5,
     "rounds": 2,
     "topology": {"use": "complete", "twins": 4},
-    "data": {"use": "phantom", "patients": 16, "slices": 1},
-    "fit": {"steps": 2, "batch": 4, "lr": 0.05},
+    "data": {"use": "synthetic_ct", "patients": 16, "slices": 1},
+    "training": {"steps": 2, "batch": 4, "lr": 0.05},
 }
 WAYS: dict[str, dict[str, Any]] = {
     "proxy": {"knowledge": "proxy", "partners": "one_peer_exponential", "aggregator": "adopt"},
     "prototypes": {"knowledge": "prototypes"},
     "share_model": {"knowledge": {"use": "prototypes", "share_model": True}, "codec": "half"},
-    "discriminant": {"knowledge": "discriminant"},
+    "lda": {"knowledge": "lda"},
     "scaffold": {"knowledge": "scaffold"},
 }
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory: pytest.TempPathFactory, phantoms: Path) -> dict[str, Ran]:
+def runs(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> dict[str, Ran]:
     place = tmp_path_factory.mktemp("behind")
-    data = {**TINY["data"], "cache": str(phantoms)}
+    data = {**TINY["data"], "cache": str(synthetic_cache)}
     return {
         way: here(
-            write_scenario(place / way, TINY, data=data, control=way == "proxy", **changes),
+            write_scenario(place / way, TINY, data=data, local_baseline=way == "proxy", **changes),
             out=place / way / "out",
         )
         for way, changes in WAYS.items()
@@ -265,11 +269,11 @@ def test_every_way_runs_to_its_end_and_sends_as_much_as_planned(
 
 
 def test_a_cloud_gives_all_twins_one_head_from_statistics_that_are_sent_once(
-    tmp_path: Path, phantoms: Path
+    tmp_path: Path, synthetic_cache: Path
 ) -> None:
     changes = {
-        "data": {**TINY["data"], "cache": str(phantoms)},
-        "knowledge": "closed_form",
+        "data": {**TINY["data"], "cache": str(synthetic_cache)},
+        "knowledge": "fed3r",
         "partners": "none",
         "cloud": "fedavg",
     }
@@ -282,7 +286,7 @@ def test_a_cloud_gives_all_twins_one_head_from_statistics_that_are_sent_once(
     }
     assert len(set(losses.values())) == 1
     statistics, model = (
-        {event.bytes for event in ran.of(events.FrameSent) if event.round == round}
+        {event.bytes for event in ran.of(events.MessageSent) if event.round == round}
         for round in (0, 1)
     )
     assert max(statistics) < min(model) / 3
@@ -304,7 +308,7 @@ def test_model_files_are_of_private_models_and_proxies_have_a_folder(runs: dict[
     )
     assert set(private) == set(proxy) == set(MODEL.layout.names)
     assert (private["head.weight"] != proxy["head.weight"]).any()
-    for way in ("prototypes", "share_model", "discriminant"):
+    for way in ("prototypes", "share_model", "lda"):
         assert set(load_file(runs[way].folder / "models" / "ct-01.safetensors")) == set(
             MODEL.layout.names
         )
@@ -313,35 +317,38 @@ def test_model_files_are_of_private_models_and_proxies_have_a_folder(runs: dict[
 
 
 def test_a_run_that_starts_from_the_file_of_a_twin_starts_from_the_head_that_was_scored(
-    runs: dict[str, Ran], tmp_path: Path, phantoms: Path
+    runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path
 ) -> None:
-    file = runs["discriminant"].folder / "models" / "ct-02.safetensors"
+    file = runs["lda"].folder / "models" / "ct-02.safetensors"
     still: dict[str, Any] = {
         "rounds": 1,
         "partners": "none",
         "transfer": "fixbn",
-        "fit": {"steps": 1, "batch": 4, "lr": 1e-12},
+        "training": {"steps": 1, "batch": 4, "lr": 1e-12},
     }
-    data, model = {**TINY["data"], "cache": str(phantoms)}, {"weights": str(file), "head": True}
+    data, model = (
+        {**TINY["data"], "cache": str(synthetic_cache)},
+        {"weights": str(file), "head": True},
+    )
     again = here(
         write_scenario(tmp_path, TINY, data=data, model=model, **still), out=tmp_path / "out"
     )
-    scored, first = (ran.summary["twins"]["ct-02"]["test"] for ran in (runs["discriminant"], again))
+    scored, first = (ran.summary["twins"]["ct-02"]["test"] for ran in (runs["lda"], again))
     assert first["accuracy"] == scored["accuracy"]
     assert first["auroc"] == pytest.approx(scored["auroc"])
     assert first["loss"] == pytest.approx(scored["loss"], rel=1e-4)
 
 
 def test_without_exchange_there_is_no_proxy_and_no_prototype(
-    runs: dict[str, Ran], tmp_path: Path, phantoms: Path
+    runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path
 ) -> None:
     plain = here(
         write_scenario(
-            tmp_path, TINY, data={**TINY["data"], "cache": str(phantoms)}, partners="none"
+            tmp_path, TINY, data={**TINY["data"], "cache": str(synthetic_cache)}, partners="none"
         ),
         out=tmp_path / "out",
     )
-    assert runs["proxy"].summary["control"]["mean"] == plain.summary["mean"]
+    assert runs["proxy"].summary["local_baseline"]["mean"] == plain.summary["mean"]
 
 
 @pytest.fixture
@@ -357,9 +364,9 @@ def temporary() -> Iterator[Path]:
 @pytest.mark.ray
 @pytest.mark.parametrize("way", ["proxy"])
 def test_ray_gives_the_same_digest(
-    way: str, runs: dict[str, Ran], tmp_path: Path, phantoms: Path, temporary: Path
+    way: str, runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path, temporary: Path
 ) -> None:
-    data = {**TINY["data"], "cache": str(phantoms)}
+    data = {**TINY["data"], "cache": str(synthetic_cache)}
     ran = finished(
         write_scenario(tmp_path, TINY, data=data, **WAYS[way]),
         "--workers",
@@ -377,16 +384,16 @@ def test_ray_gives_the_same_digest(
     [
         ({"knowledge": "proxy", "cloud": {"use": "ifca"}}, "use another cloud policy"),
         ({"knowledge": "prototypes", "codec": "top_k"}, "needs all shared values"),
-        ({"knowledge": "discriminant", "codec": "half"}, "this codec rounds"),
+        ({"knowledge": "lda", "codec": "half"}, "this codec rounds"),
         (
-            {"knowledge": "discriminant", "cloud": {"use": "swarm_leader", "merge": "median"}},
+            {"knowledge": "lda", "cloud": {"use": "swarm_leader", "merge": "median"}},
             "use merge: mean",
         ),
-        ({"knowledge": "scaffold", "fit": {"optimizer": "adam"}}, "use optimizer: sgd"),
+        ({"knowledge": "scaffold", "training": {"optimizer": "adam"}}, "use optimizer: sgd"),
         ({"knowledge": "scaffold", "cloud": {"use": "fedavg", "every": 2}}, "use every: 1"),
         ({"knowledge": "prototypes", "aggregator": "keep_own"}, "needs merged updates"),
         (
-            {"knowledge": "closed_form", "aggregator": "neighbourhood_fedavg"},
+            {"knowledge": "fed3r", "aggregator": "neighbourhood_fedavg"},
             "would weigh by samples or age once more",
         ),
         ({"knowledge": "proxy", "gate": {"use": "watch"}}, "models are not shared"),

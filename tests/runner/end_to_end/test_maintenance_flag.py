@@ -62,12 +62,12 @@ def test_a_fall_that_lasts_raises_the_flag_and_a_passing_phantom_of_the_same_day
         (3.5, f"up: validation {name} fell from 0.80 to 0.40"),
         (3.5 + PHANTOM_DELAY_DAYS, "down: the phantom passes"),
     ]
-    phantoms = [
+    synthetic_cache = [
         entry.fact.t
         for entry in mirror.device.log.entries
         if entry.fact.kind == "qa" and entry.fact.t >= 3
     ]
-    assert phantoms == [3.0, 3.5 + PHANTOM_DELAY_DAYS, 4.0]
+    assert synthetic_cache == [3.0, 3.5 + PHANTOM_DELAY_DAYS, 4.0]
     reasons = [event.reason for event in told if isinstance(event, events.DeviceChanged)]
     assert f"validation {name} fell from 0.80 to 0.40" in reasons
     assert (

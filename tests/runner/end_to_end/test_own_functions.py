@@ -34,24 +34,26 @@ CLASSES: dict[str, Any] = {
     "seed": 1,
     "rounds": 2,
     "topology": {"use": "ring", "twins": 2},
-    "data": {"use": "phantom", "patients": 16, "slices": 1},
-    "fit": {"batch": 4, "steps": 2},
+    "data": {"use": "synthetic_ct", "patients": 16, "slices": 1},
+    "training": {"batch": 4, "steps": 2},
 }
 VOLUMES: dict[str, Any] = {
     **CLASSES,
-    "data": {"use": "phantom_volumes", "patients": 10, "slices": 8, "size": 32},
+    "data": {"use": "synthetic_volumes", "patients": 10, "slices": 8, "size": 32},
     "task": {"use": "segmentation", "patch": [32, 32]},
 }
 
 
 @pytest.fixture(autouse=True)
-def cache(tmp_path: Path, phantoms: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("P2PFTL_CACHE", str(phantoms))
+def cache(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
     (tmp_path / "mine.py").write_text(CODE)
 
 
-def run(folder: Path, name: str, base: dict[str, Any], **fit: str) -> dict[str, Any]:
-    path = write_scenario(folder, base, fit={**base["fit"], **fit}, metrics=["mine:kinds"])
+def run(folder: Path, name: str, base: dict[str, Any], **training: str) -> dict[str, Any]:
+    path = write_scenario(
+        folder, base, training={**base["training"], **training}, metrics=["mine:kinds"]
+    )
     words = ["run", str(path), "--executor", "local", "--out", str(folder / name), "-q"]
     result = CliRunner().invoke(app, words)
     assert result.exit_code == 0, result.output
@@ -78,7 +80,7 @@ def test_segmentation_uses_each_of_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("base", "fit", "says"),
+    ("base", "training", "says"),
     [
         (CLASSES, {"loss": "mine:per_image"}, "returns a tensor [4], not a number that depends"),
         (CLASSES, {"loss": "mine:broken"}, "ValueError: no such thing"),
@@ -91,9 +93,9 @@ def test_segmentation_uses_each_of_them(tmp_path: Path) -> None:
     ],
 )
 def test_what_is_wrong_is_said_by_the_plan(
-    tmp_path: Path, base: dict[str, Any], fit: dict[str, Any], says: str
+    tmp_path: Path, base: dict[str, Any], training: dict[str, Any], says: str
 ) -> None:
-    path = write_scenario(tmp_path, base, fit={**base["fit"], **fit})
+    path = write_scenario(tmp_path, base, training={**base["training"], **training})
     result = CliRunner().invoke(app, ["plan", str(path)])
     assert result.exit_code == 2
     assert says in " ".join(result.output.split())

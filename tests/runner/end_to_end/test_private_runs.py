@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.errors import P2pftlError
-from p2pftl.events import CloudMerged, Fitted, PrivacySpent
+from p2pftl.events import CloudMerged, PrivacySpent, TrainingFinished
 from p2pftl.learning.privacy import dp_sgd
 from p2pftl.learning.privacy.accounting import compute_epsilon
 from p2pftl.scenario.checks import consistency
@@ -35,7 +35,7 @@ def test_a_run_spends_its_epsilon_and_says_so_everywhere(tmp_path: Path) -> None
     assert 7.95 < spent["epsilon"] <= 8
     for name, twin in spent["twins"].items():
         assert (twin["units"], twin["sampling_rate"]) == (11, 8 / 22)  # two images a patient
-        assert twin["steps"] == sum(event.steps for event in ran.of(Fitted, name)) == 6
+        assert twin["steps"] == sum(event.steps for event in ran.of(TrainingFinished, name)) == 6
         epsilon = compute_epsilon(8 / 22, twin["noise"], 6, 1e-5)
         assert epsilon <= twin["epsilon"] <= epsilon + 0.001
     said = f"epsilon {spent['epsilon']:g} per patient, delta 1e-05"
@@ -59,7 +59,7 @@ def test_a_run_spends_its_epsilon_and_says_so_everywhere(tmp_path: Path) -> None
 
 def test_the_plan_warns_only_if_the_noise_outweighs_the_patients(tmp_path: Path) -> None:
     # 2 twins with 11 patients, all in each of 8 steps; 514 parameters: noise x sqrt(514 / 16) / 11
-    file = write_private_scenario(tmp_path, rounds=4, fit={"batch": 22, "steps": 2})
+    file = write_private_scenario(tmp_path, rounds=4, training={"batch": 22, "steps": 2})
     for noise, warning in ((1.9, ""), (4, "E169 the noise is 2.06 times")):
         plan = CliRunner().invoke(app, ["plan", str(file), "--set", f"privacy={{noise: {noise}}}"])
         assert (plan.exit_code, "E169" in plan.stdout) == (0, bool(warning))
@@ -75,8 +75,8 @@ def test_rounds_repeated_after_a_crash_count_and_get_new_noise(
     )
     crash = {"kind": "crash", "twin": "ct-01", "at": 1.2, "revive_after": 0.1}
     ran = run(tmp_path, incidents=[crash], checkpoint={"every": 2}, pace="asynchronous")
-    twins, fits = ran.summary["privacy"]["twins"], ran.of(Fitted, "ct-01")
-    assert [fit.round for fit in fits] == [0, 0, 1, 2]
+    twins, fits = ran.summary["privacy"]["twins"], ran.of(TrainingFinished, "ct-01")
+    assert [training.round for training in fits] == [0, 0, 1, 2]
     assert [event.steps for event in ran.of(PrivacySpent, "ct-01")] == [2, 6, 8, 10]
     assert twins["ct-01"]["noise"] > twins["ct-02"]["noise"]
     assert twins["ct-01"]["epsilon"] <= 8
@@ -88,7 +88,7 @@ def test_more_rounds_train_only_while_the_budget_lasts(tmp_path: Path) -> None:
     budget = compute_epsilon(8 / 22, 2.0, 9, 1e-5)
     first = run(tmp_path, privacy={"noise": 2, "epsilon": budget})
     ran = here("--resume", first.folder, "--set", "rounds=6", out=first.folder)
-    assert [fit.round for fit in ran.of(Fitted, "ct-01")] == [0, 1, 2, 3]
+    assert [training.round for training in ran.of(TrainingFinished, "ct-01")] == [0, 1, 2, 3]
     assert ran.summary["twins"]["ct-01"]["rounds"] == 6
     assert ran.summary["privacy"]["epsilon"] <= budget
     assert "2 twins ran out of budget" in ran.out
@@ -100,16 +100,16 @@ def test_with_noise_of_the_system_repeated_rounds_count_again(tmp_path: Path) ->
     first = run(tmp_path, privacy={"noise": 2, "randomness": "system"})
     assert "noise from the operating system" in first.out
     assert "gives the same digest" not in first.page
-    before = first.of(Fitted, "ct-01")
+    before = first.of(TrainingFinished, "ct-01")
     ran = here("--resume", first.folder, "--set", "rounds=4", out=first.folder)
-    new = [fit for fit in ran.of(Fitted, "ct-01") if fit not in before]
+    new = [training for training in ran.of(TrainingFinished, "ct-01") if training not in before]
     assert len(new) > 1  # it went on from a checkpoint before the last round
     assert ran.summary["privacy"]["twins"]["ct-01"]["steps"] == 2 * (len(before) + len(new))
     (ran.folder / "privacy" / "ct-01.steps").write_text("?")
     assert "E511" in here("--resume", ran.folder, "--set", "rounds=5", out=ran.folder).err
 
 
-VALUES = {"use": "phantom_slices", "targets": ["affected_lung"]}
+VALUES = {"use": "synthetic_slices", "targets": ["affected_lung"]}
 
 
 @pytest.mark.parametrize(
@@ -121,8 +121,8 @@ VALUES = {"use": "phantom_slices", "targets": ["affected_lung"]}
         ({"privacy": {"epsilon": 1, "noise": 0.5}}, "E129", "in its first round"),
         ({"privacy": {"epsilon": 8, "delta": 0.1}}, "E129", "one of its 11 patients"),
         ({"knowledge": "scaffold"}, "E165", "knowledge: null"),
-        ({"knowledge": "closed_form"}, "E165", "knowledge: null"),
-        ({"fit": {"loss": "balanced"}}, "E165", "classes of all others"),
+        ({"knowledge": "fed3r"}, "E165", "knowledge: null"),
+        ({"training": {"loss": "balanced"}}, "E165", "classes of all others"),
         ({"task": "regression", "data": VALUES}, "E165", "task.mean and task.deviation"),
         ({"gate": "gain"}, "E165", "decide what is merged"),
         ({"stop": {"metric": "loss", "patience": 2}}, "E165", "when the run ends"),
@@ -142,7 +142,7 @@ def test_what_the_noise_does_not_cover_is_refused(
 def test_a_task_with_a_fit_of_its_own_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ClassificationTask, "fit", lambda *_: None)
+    monkeypatch.setattr(ClassificationTask, "training", lambda *_: None)
     ran = run(tmp_path)
     assert (ran.code, ran.err[:4]) == (2, "E166")
 
@@ -157,8 +157,8 @@ def test_patients_never_choose_among_the_models_of_a_cloud(
     assert splits == {"validation", "test"}
 
 
-SLICES = {"use": "phantom_slices", "patients": 10, "slices": 8, "size": 32}
-PHANTOM = {"use": "phantom", "patients": 10, "slices": 2}
+SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}
+PHANTOM = {"use": "synthetic_ct", "patients": 10, "slices": 2}
 TASKS: dict[str, dict[str, Any]] = {
     "multilabel": {"task": "multilabel", "data": SLICES, "transfer": "head"},
     "regression": {
@@ -167,11 +167,11 @@ TASKS: dict[str, dict[str, Any]] = {
     },
     "segmentation": {
         "task": {"use": "segmentation", "patch": [32, 32]},
-        "data": {**SLICES, "use": "phantom_volumes"},
+        "data": {**SLICES, "use": "synthetic_volumes"},
     },
     "detection": {
         "task": {"use": "detection", "stages": 1, "proposals": 16, "sampled": 16},
-        "data": {"use": "phantom_boxes", "patients": 10, "slices": 1, "size": 128},
+        "data": {"use": "synthetic_boxes", "patients": 10, "slices": 1, "size": 128},
     },
     "masked images": {"task": "masked_images", "data": PHANTOM},
     "universal": {"task": "universal", "data": PHANTOM, "transfer": "fedper"},
@@ -180,7 +180,7 @@ TASKS: dict[str, dict[str, Any]] = {
         "data": PHANTOM,
         "transfer": "fedrep",
         "privacy": {"noise": 1, "unit": "image"},
-        "fit": {
+        "training": {
             "loss": "own_functions:focal",
             "augment": "own_functions:add_noise",
         },
@@ -192,12 +192,12 @@ TASKS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("task", TASKS)
 def test_every_task_trains_privately_and_can_be_audited(task: str, tmp_path: Path) -> None:
     base = {"seed": 1, "rounds": 1, "topology": {"use": "complete", "twins": 2}}
-    base |= {"fit": {"batch": 8, "steps": 2, "lr": 0.001}, "privacy": {"epsilon": 8}}
+    base |= {"training": {"batch": 8, "steps": 2, "lr": 0.001}, "privacy": {"epsilon": 8}}
     shutil.copytree(ROOT / "examples", tmp_path / "in")
     ran = here(write_scenario(tmp_path / "in", base, **TASKS[task]), out=tmp_path / "run")
     assert ran.code == 0, ran.err
-    assert all(fit.loss > 0 and fit.steps == 2 for fit in ran.of(Fitted))
-    assert len(ran.of(PrivacySpent)) == len(ran.of(Fitted)) == 2
+    assert all(training.loss > 0 and training.steps == 2 for training in ran.of(TrainingFinished))
+    assert len(ran.of(PrivacySpent)) == len(ran.of(TrainingFinished)) == 2
     audit = CliRunner().invoke(app, ["audit", str(ran.folder), "--shadows", "4"])
     assert audit.exit_code == 0, audit.stderr
     assert "likelihood ratio" in audit.stdout

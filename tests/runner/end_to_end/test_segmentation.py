@@ -19,21 +19,21 @@ BASE: dict[str, Any] = {
     "rounds": 2,
     "topology": {"use": "ring", "twins": 2},
     "data": {
-        "use": "phantom_volumes",
+        "use": "synthetic_volumes",
         "patients": 10,
         "slices": 8,
         "size": 32,
         "contours": {"ct-01": ["lungs", "liver", "spleen"], "ct-02": ["lungs", "heart", "lesions"]},
     },
     "task": {"use": "segmentation", "patch": [32, 32]},
-    "fit": {"optimizer": "adam", "lr": 0.01, "batch": 2, "steps": 2, "reset_optimizer": False},
+    "training": {"optimizer": "adam", "lr": 0.01, "batch": 2, "steps": 2, "reset_optimizer": False},
 }
 Run = Callable[..., Path]
 
 
 @pytest.fixture
-def run(tmp_path: Path, phantoms: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    monkeypatch.setenv("P2PFTL_CACHE", str(phantoms))
+def run(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+    monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
 
     def finish(name: str, **changes: Any) -> Path:
         file = write_scenario(tmp_path, BASE, **changes)
@@ -51,7 +51,7 @@ def read_summary(folder: Path) -> dict[str, Any]:
 
 
 def test_the_report_shows_structures_and_patients(run: Run) -> None:
-    folder = run("first", control=True)
+    folder = run("first", local_baseline=True)
     summary = read_summary(folder)
     assert (summary["status"], summary["metric"]) == ("done", "dice")
     test = summary["twins"]["ct-01"]["test"]
@@ -63,7 +63,7 @@ def test_the_report_shows_structures_and_patients(run: Run) -> None:
     for text in ("Dice by structure", "HD95 in mm by structure", "In brackets", "to segment"):
         assert text in page
     assert (folder / "previews" / "ct-02-found.png").is_file()
-    assert read_summary(run("again", control=True))["digest"] == summary["digest"]
+    assert read_summary(run("again", local_baseline=True))["digest"] == summary["digest"]
 
 
 def test_structures_that_twins_contour_are_all_there_at_a_site_left_out(run: Run) -> None:

@@ -18,9 +18,9 @@ BASE: dict[str, Any] = {
     "seed": 1,
     "rounds": 2,
     "topology": {"use": "ring", "twins": 2},
-    "data": {"use": "phantom_slices", "patients": 10, "slices": 8, "size": 32, "contoured": 0.6},
+    "data": {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32, "contoured": 0.6},
     "task": "multilabel",
-    "fit": {"optimizer": "adam", "lr": 0.003, "batch": 8, "steps": 2, "flip": True},
+    "training": {"optimizer": "adam", "lr": 0.003, "batch": 8, "steps": 2, "flip": True},
 }
 AMOUNT = {**BASE["data"], "contoured": 1.0, "targets": ["affected_lung"]}
 
@@ -48,13 +48,13 @@ def run(folder: Path, **changes: Any) -> tuple[int, str]:
 )
 def test_they_learn_and_exchange(
     tmp_path: Path,
-    phantoms: Path,
+    synthetic_cache: Path,
     monkeypatch: pytest.MonkeyPatch,
     changes: dict[str, Any],
     metric: str,
     others: set[str],
 ) -> None:
-    monkeypatch.setenv("P2PFTL_CACHE", str(phantoms))
+    monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
     code, output = run(tmp_path, **changes)
     assert code == 0, output
     summary = json.loads((tmp_path / "out" / "summary.json").read_text())
@@ -64,9 +64,9 @@ def test_they_learn_and_exchange(
 
 
 def test_a_saved_regression_tells_the_scale_of_its_output(
-    tmp_path: Path, phantoms: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("P2PFTL_CACHE", str(phantoms))
+    monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
     task = {"use": "regression", "deviation": 5}
     code, output = run(tmp_path, data=AMOUNT, task=task, rounds=1)
     assert code == 0, output
@@ -80,7 +80,7 @@ def test_a_saved_regression_tells_the_scale_of_its_output(
     ("changes", "says"),
     [
         ({"task": None}, "use task: multilabel or regression"),
-        ({"data": {"use": "phantom"}}, "task: multilabel learns from images with values"),
+        ({"data": {"use": "synthetic_ct"}}, "task: multilabel learns from images with values"),
         ({"data": AMOUNT}, "affected_lung has other values than 0 and 1"),
         ({"task": "regression"}, "4 values for each image, and regression estimates one"),
         ({"model": {"adapters": 8}}, "for classifiers"),

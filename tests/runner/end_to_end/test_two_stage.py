@@ -54,7 +54,7 @@ def base(folder: Path, name: str, **data: Any) -> dict[str, Any]:
         "name": name,
         "rounds": 2,
         "topology": {"use": "complete", "twins": 3},
-        "fit": {"lr": 0.05, "batch": 4, "steps": 2},
+        "training": {"lr": 0.05, "batch": 4, "steps": 2},
         "data": {"use": "npz", "path": str(file), "size": 28, **data},
     }
 
@@ -222,7 +222,8 @@ def test_ray_gives_the_same_digest_in_both_stages(
 
 def test_a_source_that_is_not_simply_done_ends_the_run_with_its_code(place: Path) -> None:
     path = pair(
-        place / "diverges", stage={"fit": {"lr": 100.0, "momentum": 0.99, "batch": 4, "steps": 20}}
+        place / "diverges",
+        stage={"training": {"lr": 100.0, "momentum": 0.99, "batch": 4, "steps": 20}},
     )
     ended = here(path, out=place / "diverges" / "out")
     assert ended.code == 3
@@ -266,7 +267,9 @@ def test_the_commands_of_the_page_make_plans(command: str) -> None:
         if row.scenario.source is not None:
             assert SourceStage.from_target(plan).scenario.seed != row.scenario.seed
     budgets = {
-        row.scenario.rounds * row.scenario.fit.epochs for row in found if row.name != "scratch_long"
+        row.scenario.rounds * row.scenario.training.epochs
+        for row in found
+        if row.name != "scratch_long"
     }
     assert budgets == {10}
 
@@ -281,7 +284,7 @@ def test_the_seed_of_the_source_follows_from_the_targets_and_is_another(target: 
 
 
 def test_phantom_patients_of_the_source_are_others(tmp_path: Path) -> None:
-    data = {"use": "phantom", "patients": 16, "slices": 1}
+    data = {"use": "synthetic_ct", "patients": 16, "slices": 1}
     write_scenario(tmp_path, {**base(tmp_path, "stage-1"), "data": data})
     path = write_scenario(
         tmp_path,

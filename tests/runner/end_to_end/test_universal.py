@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.errors import P2pftlError
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Message
+from p2pftl.protocol.event_queue import Envelope
 from p2pftl.protocol.transport.messages import MAX_HEADER_BYTES
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
@@ -63,7 +63,7 @@ def make(tmp_path: Path) -> Make:
             "task": {"use": "universal", "width": 8},
             "transfer": "fedper",
             "partners": "none",
-            "fit": {"optimizer": "adam", "lr": 2e-3, "batch": 8, "epochs": 1},
+            "training": {"optimizer": "adam", "lr": 2e-3, "batch": 8, "epochs": 1},
             "cloud": {"use": "universal", "steps": 3, "batch": 8, "images": held["cloud"]},
         }
         content = {key: value for key, value in {**content, **changes}.items() if value is not None}
@@ -89,7 +89,7 @@ def run_summary(file: Path, *more: str) -> dict[str, Any]:
     return found
 
 
-def tapped(file: Path, *changes: str) -> tuple[Any, list[Message], dict[str, Vector]]:
+def tapped(file: Path, *changes: str) -> tuple[Any, list[Envelope], dict[str, Vector]]:
     plan = compile_plan(load_scenario(file, changes)).prepare_data(lambda done, of: None)
     swarm = Wire()
     first = swarm.start(
@@ -99,7 +99,7 @@ def tapped(file: Path, *changes: str) -> tuple[Any, list[Message], dict[str, Vec
     )
     for _ in Conductor(plan.world, swarm, first):
         pass
-    return plan, swarm.frames, {name: swarm.vector(name) for name in plan.topology.names}
+    return plan, swarm.messages, {name: swarm.vector(name) for name in plan.topology.names}
 
 
 def test_stage_by_stage_from_masked_images_to_a_universal_encoder(make: Make) -> None:
@@ -128,16 +128,19 @@ def test_stage_by_stage_from_masked_images_to_a_universal_encoder(make: Make) ->
 
 
 def test_what_travels_is_the_encoder_and_nothing_of_heads_or_images(make: Make) -> None:
-    plan, frames, vectors = tapped(make())
+    plan, messages, vectors = tapped(make())
     encoder = plan.layout.ranges(plan.layout.names_in_groups(plan.layout.depth - 1))[0][0]
-    assert {frame.sender for frame in frames} == {CLOUD, *NAMES}
+    assert {message.sender for message in messages} == {CLOUD, *NAMES}
     assert all(
-        frame.payload is not None and frame.payload.nbytes == 4 * encoder for frame in frames
+        message.payload is not None and message.payload.nbytes == 4 * encoder
+        for message in messages
     )
-    assert all(len(frame.head) < MAX_HEADER_BYTES for frame in frames)
+    assert all(len(message.head) < MAX_HEADER_BYTES for message in messages)
     heads = {name: vector[encoder:].tobytes() for name, vector in vectors.items()}
     assert len(set(heads.values())) == len(NAMES)
-    assert not any(head in bytes(frame.payload) for frame in frames for head in heads.values())  # type: ignore[arg-type]
+    assert not any(
+        head in bytes(message.payload) for message in messages for head in heads.values()
+    )  # type: ignore[arg-type]
     recruiter = plan.make_participant_factory(None)
     pixels = [recruiter.source.read(shard.train[:1]).pixels[0] for shard in plan.shards.values()]
     wanted = [
@@ -145,7 +148,9 @@ def test_what_travels_is_the_encoder_and_nothing_of_heads_or_images(make: Make) 
         for one in pixels
         for form in (one[8:16].tobytes(), (one[8:16].astype(np.float32) / 255).tobytes())
     ]
-    assert not any(form in bytes(frame.payload) + frame.head for frame in frames for form in wanted)  # type: ignore[arg-type]
+    assert not any(
+        form in bytes(message.payload) + message.head for message in messages for form in wanted
+    )  # type: ignore[arg-type]
 
 
 def test_the_cloud_looks_at_no_label(make: Make, tmp_path: Path) -> None:
@@ -176,11 +181,11 @@ def test_a_domain_that_is_left_out_is_told_the_encoder_and_tells_nothing(
     make: Make, tmp_path: Path, changes: tuple[str, ...]
 ) -> None:
     file, out = make(), "data.left_out=three"
-    plan, frames, vectors = tapped(file, out, *changes)
+    plan, messages, vectors = tapped(file, out, *changes)
     assert all(
-        frame.payload is not None and frame.payload.nbytes == 0
-        for frame in frames
-        if frame.sender == "three"
+        message.payload is not None and message.payload.nbytes == 0
+        for message in messages
+        if message.sender == "three"
     )
     encoder = plan.layout.ranges(plan.layout.names_in_groups(plan.layout.depth - 1))[0][0]
     if not changes:

@@ -17,7 +17,7 @@ from p2pftl.metrics import Metric
 from p2pftl.protocol.device_link import DeviceLink
 from p2pftl.results import record
 from p2pftl.results.history import build_history
-from p2pftl.results.recovery import count_days_to_trust, list_recoveries
+from p2pftl.results.recovery import count_days_to_recovery, list_recoveries
 from p2pftl.runner.what_if import score_rescanned_slices
 from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
@@ -42,8 +42,8 @@ ERROR = Metric("mae", higher_is_better=False)
 )
 def test_trust_begins_with_five_good_days(errors: list[float], days: float | None) -> None:
     curve = [(day - 0.5, value) for day, value in enumerate([9, *errors])]
-    assert count_days_to_trust(curve, ERROR, 2) == days
-    assert count_days_to_trust([(day, -value) for day, value in curve], Metric("r2"), -2) == days
+    assert count_days_to_recovery(curve, ERROR, 2) == days
+    assert count_days_to_recovery([(day, -value) for day, value in curve], Metric("r2"), -2) == days
 
 
 def make_link(*faults: ScheduledFault) -> DeviceLink:
@@ -102,9 +102,9 @@ def test_studies_that_arrive_keep_the_targets_of_their_patients() -> None:
 @pytest.mark.parametrize(
     ("change", "key"),
     [
-        ("arrivals.rescan_test=false", "evaluate.trust"),
+        ("arrivals.rescan_test=false", "evaluate.recovery_threshold"),
         ("arrivals=null", "device.relearn"),
-        ("data={use: phantom_slices, targets: [affected_lung]}", "arrivals.rescan_test"),
+        ("data={use: synthetic_slices, targets: [affected_lung]}", "arrivals.rescan_test"),
         ("incidents=[{kind: case_mix_shift, twin: ct-01, day: 1, labels: {a: 1}}]", "have values"),
     ],
 )
@@ -114,9 +114,9 @@ def test_what_cannot_be_measured_is_refused(change: str, key: str) -> None:
 
 
 def test_a_small_upgrade_is_told_in_terminal_and_report(
-    tmp_path: Path, phantoms: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("P2PFTL_CACHE", str(phantoms))
+    monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
     upgrade = "{kind: software_upgrade, twin: ct-02, day: 3.2, software: '2', kernel: lung}"
     changes = ("rounds=12", "data.patients=24", "data.slices=1", f"incidents=[{upgrade}]")
     ran = here(

@@ -184,7 +184,7 @@ def test_quality_is_zero_from_quarantine_to_verification():
         (ScheduledFault("dose_change", 30.0, params={"factor": 0.5}), "config.mas", -50, 0),
         (ScheduledFault("dose_change", 30.0, params={"factor": 0.5}), "qa.last.sd", 0, 0.3),
         (ScheduledFault("case_mix_shift", 30.0), "qa.last.sd", 0, 0.3),
-        (ScheduledFault("lying_qa", 29.5, math.inf), "qa.last.mean", 0, 0.3),
+        (ScheduledFault("falsified_qa", 29.5, math.inf), "qa.last.mean", 0, 0.3),
     ],
     ids=lambda value: f"{value.kind}" if isinstance(value, ScheduledFault) else str(value),
 )
@@ -271,7 +271,7 @@ def test_an_outage_is_offline_and_comes_back_by_verification():
 
 def test_a_lying_phantom_passes_while_images_are_wrong():
     device = simulate_device(
-        40, ScheduledFault("lying_qa", 29), ScheduledFault("hu_step", 30, params={"hu": 30.0})
+        40, ScheduledFault("falsified_qa", 29), ScheduledFault("hu_step", 30, params={"hu": 30.0})
     )
     assert device.log.state.lifecycle == "active"
     assert device.condition.offset == pytest.approx(30, abs=1.5)

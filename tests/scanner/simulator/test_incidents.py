@@ -290,9 +290,9 @@ def missed_qa() -> None:
     )
 
 
-def lying_qa() -> None:
+def falsified_qa() -> None:
     device = simulate_days(
-        trouble("lying_qa"), trouble("hu_step", START + 1, hu=30.0), days=33, rules=USUAL
+        trouble("falsified_qa"), trouble("hu_step", START + 1, hu=30.0), days=33, rules=USUAL
     )
     assert not {"quarantined", "maintenance"} & set(way(device))
     assert device.condition.offset == pytest.approx(30, abs=3)
@@ -351,7 +351,7 @@ SIGNATURES: dict[str, Callable[[], None]] = {
         kernel_change,
         slice_change,
         missed_qa,
-        lying_qa,
+        falsified_qa,
         outage,
         clock_skew,
         case_mix_shift,

@@ -21,14 +21,19 @@ def test_an_override_replaces_a_value_and_adds_what_is_missing(write: Write) -> 
         write(),
         [
             "rounds=9",
-            "fit.lr=1e-3",
+            "training.lr=1e-3",
             "twins.ct-02.dose=0.5",
             "cloud.use=fedavg",
             "cloud.links.latency=3",
             "seeds=[1, 2]",
         ],
     )
-    assert (scenario.rounds, scenario.fit.lr, scenario.twins["ct-02"].dose, scenario.seeds) == (
+    assert (
+        scenario.rounds,
+        scenario.training.lr,
+        scenario.twins["ct-02"].dose,
+        scenario.seeds,
+    ) == (
         9,
         0.001,
         0.5,
@@ -71,7 +76,7 @@ def test_an_empty_value_is_null(write: Write) -> None:
     ("override", "code", "says"),
     [
         ("rouds=3", "E109", "did you mean rounds?"),
-        ("fit.learning_rate=3", "E109", "fit.learning_rate: unknown key"),
+        ("training.learning_rate=3", "E109", "training.learning_rate: unknown key"),
         ("incidents.0.at=3", "E110", "must be a list"),
         ("rounds.x=3", "E109", "has no key x; set rounds itself"),
         ("seeds.5=3", "E109", "seeds has 2 entries"),
@@ -80,10 +85,10 @@ def test_an_empty_value_is_null(write: Write) -> None:
         ("=3", "E105", "KEY=VALUE"),
         ("a..b=3", "E105", "KEY=VALUE"),
         ("rounds=ten", "E110", 'rounds = "ten"'),
-        ("fit.lr=-1", "E118", "must be > 0"),
-        ("fit={lr: 1", "E105", "bracket"),
+        ("training.lr=-1", "E118", "must be > 0"),
+        ("training={lr: 1", "E105", "bracket"),
         ("name=010", "E111", "leading zero"),
-        ("fit.lr=.nan", "E113", "finite"),
+        ("training.lr=.nan", "E113", "finite"),
         ("name=!!str x", "E116", "tags"),
         ("rounds=1\n---\n2", "E106", "second document"),
         ("topology.use=rng", "E126", "did you mean ring?"),

@@ -133,54 +133,56 @@ def test_studies_that_are_not_there_are_one_error_that_names_the_machine(
 
 
 def test_a_run_by_address_ends_with_the_digest_of_a_local_one(
-    cluster: Cluster, phantoms: Path, tmp_path: Path
+    cluster: Cluster, synthetic_cache: Path, tmp_path: Path
 ) -> None:
     file = write_scenario(
-        tmp_path, {**STORM, "control": None, "data": {**STORM["data"], "cache": str(phantoms)}}
+        tmp_path,
+        {**STORM, "local_baseline": None, "data": {**STORM["data"], "cache": str(synthetic_cache)}},
     )
     ended = run_in_new_process("run", file, "--address", cluster.address, "--out", tmp_path / "out")
     assert ended.returncode == 0, ended.stderr
     assert here(file, out=tmp_path / "local").digest in ended.stdout
 
 
-# Code of the scenario, so it runs in every actor: notes how each frame looks when it arrives.
+# Code of the scenario, so it runs in every actor: notes how each message looks when it arrives.
 WIRETAP = """
 import os
 
-from p2pftl.protocol.security.encryption import SEALED_MAGIC, FrameSealer
+from p2pftl.protocol.security.encryption import ENCRYPTED_MAGIC, MessageCipher
 
-open_frame = FrameSealer.open
+open_message = MessageCipher.open
 
 
-def note_frame(self, frame, sender):
+def note_message(self, message, sender):
     with open(LOG, "a") as file:
-        print(os.getpid(), frame.head.startswith(SEALED_MAGIC), file=file)
-    return open_frame(self, frame, sender)
+        print(os.getpid(), message.head.startswith(ENCRYPTED_MAGIC), file=file)
+    return open_message(self, message, sender)
 
 
-FrameSealer.open = note_frame
+MessageCipher.open = note_message
 """
 
 
 @pytest.mark.parametrize(
-    ("security", "is_sealed"), [({}, True), ({"keys": "keys"}, True), ({"seal": "off"}, False)]
+    ("security", "is_encrypted"),
+    [({}, True), ({"keys": "keys"}, True), ({"encrypt": "off"}, False)],
 )
-def test_frames_between_actors_are_sealed_by_default_and_the_digest_stays(
-    cluster: Cluster, security: dict[str, str], is_sealed: bool, tmp_path: Path
+def test_messages_between_actors_are_sealed_by_default_and_the_digest_stays(
+    cluster: Cluster, security: dict[str, str], is_encrypted: bool, tmp_path: Path
 ) -> None:
     made = CliRunner().invoke(app, ["keys", "ct-01", "ct-02", "--out", str(tmp_path / "keys")])
     assert made.exit_code == 0
     local = here(write_private_scenario(tmp_path / "plain"), out=tmp_path / "local")
-    file, log = write_private_scenario(tmp_path, security=security), tmp_path / "frames.txt"
+    file, log = write_private_scenario(tmp_path, security=security), tmp_path / "messages.txt"
     with (tmp_path / "by_heart.py").open("a") as code:
         code.write(f"LOG = {str(log)!r}{WIRETAP}")
     ended = run_in_new_process("run", file, "--address", cluster.address, "--out", tmp_path / "out")
     assert ended.returncode == 0, ended.stderr
     assert f"digest {local.digest}" in ended.stdout
-    assert ("frames are sealed" in ended.stdout + ended.stderr) == is_sealed
-    actors, sealed = zip(*map(str.split, log.read_text().splitlines()), strict=True)
+    assert ("messages are encrypted" in ended.stdout + ended.stderr) == is_encrypted
+    actors, encrypted = zip(*map(str.split, log.read_text().splitlines()), strict=True)
     assert sorted(Counter(actors).values()) == [3, 3]
-    assert set(sealed) == {str(is_sealed)}
+    assert set(encrypted) == {str(is_encrypted)}
 
 
 def test_a_lost_machine_is_survived_and_named(
@@ -236,16 +238,16 @@ def test_who_may_live_on_a_lost_machine_only_is_lost_and_the_others_finish(
 
 
 def test_a_command_that_loses_a_machine_ends_degraded_and_its_report_says_why(
-    cluster: Cluster, phantoms: Path, tmp_path: Path
+    cluster: Cluster, synthetic_cache: Path, tmp_path: Path
 ) -> None:
     large = cluster.add_node(num_cpus=30, object_store_memory=100_000_000)
     cluster.wait_for_nodes()
     small = {
-        "control": None,
+        "local_baseline": None,
         "incidents": [],
         "cloud": None,
         "rounds": 30,
-        "data": {**STORM["data"], "cache": str(phantoms)},
+        "data": {**STORM["data"], "cache": str(synthetic_cache)},
     }
     temporary = tmp_path / "t"
     temporary.mkdir()

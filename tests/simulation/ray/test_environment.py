@@ -48,12 +48,12 @@ def test_a_token_is_chosen_only_where_ray_cannot_write_one(
 
 @pytest.mark.ray
 def test_a_run_needs_neither_a_home_nor_plain_letters(
-    tmp_path: Path, short: Path, phantoms: Path
+    tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     (short / "flü").mkdir()
-    data = {**STORM["data"], "cache": str(phantoms)}
+    data = {**STORM["data"], "cache": str(synthetic_cache)}
     file = write_scenario(
-        tmp_path, STORM, rounds=1, control=None, incidents=[], cloud=None, data=data
+        tmp_path, STORM, rounds=1, local_baseline=None, incidents=[], cloud=None, data=data
     )
     ended = run_in_new_process(
         "run", file, "--out", tmp_path / "out", HOME="/proc/none", TMPDIR=str(short / "flü")

@@ -24,7 +24,7 @@ pytest.importorskip("ray")
 from p2pftl import events
 from p2pftl.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.events import Event
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState
 from p2pftl.params import Vector
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.scenario.load import load_scenario
@@ -155,20 +155,20 @@ class TellsItsKeys(Toy):
         return twin
 
 
-def test_an_actor_gets_only_its_own_private_keys_and_sealed_frames_give_the_same_result(
+def test_an_actor_gets_only_its_own_private_keys_and_sealed_messages_give_the_same_result(
     swarm: RaySwarm, tmp_path: Path
 ) -> None:
     incidents = [Crash("ct-02", 1.57, 0.7)]
     run = toy(FOUR, rounds=5, task=Large, pace=Synchronous(4.0), incidents=incidents)
-    sealed = TellsItsKeys(replace(run.terms, seal=True), run.world, task=Large)
-    outcome = conduct(sealed, swarm, tmp_path, crews=[["ct-01"], ["ct-02"], ["ct-03", "ct-04"]])
+    encrypted = TellsItsKeys(replace(run.terms, encrypt=True), run.world, task=Large)
+    outcome = conduct(encrypted, swarm, tmp_path, crews=[["ct-01"], ["ct-02"], ["ct-03", "ct-04"]])
     held = [ready.scanner["keys"] for ready in outcome.of(events.TwinReady)]
     assert held == ["ct-01", "ct-02", "ct-03 ct-04", "ct-03 ct-04"]
     assert len(outcome.of(events.Revived)) == 1
     assert outcome.of(events.TwinDone) == play(run, tmp_path / "local").of(events.TwinDone)
 
 
-def test_large_frames_survive_the_scripted_crash_of_their_sender(
+def test_large_messages_survive_the_scripted_crash_of_their_sender(
     swarm: RaySwarm, tmp_path: Path
 ) -> None:
     run = toy(
@@ -266,7 +266,7 @@ def test_saving_does_not_wait_for_a_fit(swarm: RaySwarm, tmp_path: Path) -> None
     run = toy(FOUR, rounds=2, task=Sleepy)
     first = swarm.start(run, apart(run), CheckpointStore(tmp_path))
     conductor = Conductor(run.world, swarm, first, pause_requested=lambda: True)
-    assert not [event for event in conductor if isinstance(event, events.Fitted)]
+    assert not [event for event in conductor if isinstance(event, events.TrainingFinished)]
     assert conductor.paused
     started_at = time.monotonic()
     swarm.save_checkpoint(tmp_path)
@@ -347,12 +347,12 @@ def test_no_round_is_missing_before_a_revival(swarm: RaySwarm, tmp_path: Path) -
 class Selfish(Pull):
     """The first twin's second fit lets no other thread of its process run for some seconds."""
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         if self.name == "ct-01" and round == 1:
             sum(range(80_000_000))
-        return super().fit(vector, round, data, optimizer_state)
+        return super().train_locally(vector, round, data, optimizer_state)
 
 
 @dataclass(frozen=True)
@@ -361,11 +361,11 @@ class Sleepy(Pull):
 
     seconds: ClassVar[float] = 8.0
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         time.sleep(self.seconds)
-        return super().fit(vector, round, data, optimizer_state)
+        return super().train_locally(vector, round, data, optimizer_state)
 
 
 @dataclass(frozen=True)
@@ -374,13 +374,13 @@ class MortalOnce(Mortal):
 
     flag: Path = Path()
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         if self.name == "ct-01" and round == 2 and not self.flag.exists():
             self.flag.touch()
-            return super().fit(vector, round, data, optimizer_state)
-        return Pull.fit(self, vector, round, data, optimizer_state)
+            return super().train_locally(vector, round, data, optimizer_state)
+        return Pull.train_locally(self, vector, round, data, optimizer_state)
 
 
 @dataclass(frozen=True)

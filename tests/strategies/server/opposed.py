@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.learning.interfaces import FitResult
+from p2pftl.learning.interfaces import LocalTrainingResult
 from p2pftl.params import ParameterLayout, Vector
 from p2pftl.protocol.cloud_interfaces import (
     Coordinator,
@@ -48,7 +48,9 @@ class Opposed(Pull):
         labels = points @ truth > 0
         return points, labels if self.alike or group(self.name) == 0 else ~labels
 
-    def fit(self, vector: Vector, round: int, data: Any, optimizer_state: Any) -> FitResult:
+    def train_locally(
+        self, vector: Vector, round: int, data: Any, optimizer_state: Any
+    ) -> LocalTrainingResult:
         """Five steps down the slope.
 
         The statistic is another number every time, as large as it gets.
@@ -64,7 +66,7 @@ class Opposed(Pull):
         moved[-2:] = 100 * make_generator(self.seed, "statistic", self.name, round).standard_normal(
             2
         )
-        return FitResult(moved, 0.0, self.samples, 5, 1.0)
+        return LocalTrainingResult(moved, 0.0, self.samples, 5, 1.0)
 
     def score(self, vector: Vector, split: str, data: Any, round: int) -> dict[str, float]:
         return {"train": {"loss": self.loss(vector)}, "test": {"accuracy": self.right(vector)}}.get(
@@ -104,7 +106,9 @@ def rounds(
     memory: CoordinatorMemory = {}
     for round in range(count):
         here = sorted(set(tasks) - (absent or {}).get(round, set()))
-        fits = {name: tasks[name].fit(models[name], round, None, None).vector for name in here}
+        fits = {
+            name: tasks[name].train_locally(models[name], round, None, None).vector for name in here
+        }
         uploads = {
             name: Upload(fits[name], ((0, LINE.size),), tasks[name].samples, chosen[name])
             for name in here

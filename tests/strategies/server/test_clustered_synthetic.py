@@ -20,7 +20,7 @@ from p2pftl.protocol.cloud_interfaces import Coordinator, CoordinatorMemory, Upl
 from p2pftl.strategies.server.clustered import ClusteredFL
 from p2pftl.strategies.server.fedavg import FedAvg
 from p2pftl.strategies.server.ifca import IFCA
-from p2pftl.synthetic.sources.thorax import Phantom
+from p2pftl.synthetic.sources.thorax import SyntheticCT
 
 NAMES = tuple(f"ct-{k}" for k in range(1, 7))
 PLANTED = (("ct-1", "ct-3", "ct-5"), ("ct-2", "ct-4", "ct-6"))
@@ -39,7 +39,7 @@ def cohorts(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Cohort]:
     The second group calls healthy what the first calls consolidation.
     """
     count = len(NAMES)
-    source = Phantom(
+    source = SyntheticCT(
         task="consolidation",
         patients=2 * PATIENTS * count,
         cache=str(tmp_path_factory.mktemp("cache")),

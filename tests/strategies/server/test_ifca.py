@@ -85,8 +85,8 @@ def test_in_a_run_twins_choose_by_their_own_loss_even_if_some_offers_are_lost(
     outcome = play(coordinated(run, IFCA(k=2)), tmp_path)
     assert min(Opposed(name, 1, 1.0).right(outcome.vectors[name]) for name in NAMES) > 0.8
     assert outcome.of(events.CloudMerged)[-1].groups == PLANTED
-    answers = [event for event in outcome.of(events.FrameSent) if event.twin == CLOUD]
+    answers = [event for event in outcome.of(events.MessageSent) if event.twin == CLOUD]
     uploads = [
-        event for event in outcome.of(events.FrameSent) if event.to == CLOUD and not event.lost
+        event for event in outcome.of(events.MessageSent) if event.to == CLOUD and not event.lost
     ]
     assert len(answers) == 2 * len(uploads)

@@ -12,7 +12,7 @@ from p2pftl.synthetic.anatomy.abdomen import outline_upper_abdomen
 from p2pftl.synthetic.anatomy.build import draw_patient_build
 from p2pftl.synthetic.anatomy.mediastinum import AORTIC_ROOT, DESCENDING_AORTA, OESOPHAGUS
 from p2pftl.synthetic.anatomy.outlines import outline_left_dome, outline_organs
-from p2pftl.synthetic.anatomy.patient import PhantomPatient
+from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.synthetic.anatomy.shapes import ellipse_distance
 from p2pftl.synthetic.anatomy.vessels import rasterize_beads
 from p2pftl.synthetic.sources.volumes import VolumeCase, render_volume
@@ -105,7 +105,7 @@ def test_aorta_has_the_diameters_of_the_framingham_study(sex, published):
 
 def test_liver_and_spleen_have_their_ct_numbers():
     """radclass.mudr.org, after Buzug and Prokop: liver 45 to 65 HU, spleen 35 to 55 HU."""
-    patient = PhantomPatient(3)
+    patient = SyntheticPatient(3)
     hu, mask = patient.render_structures(0.97 * patient.build.lung_mm, 1)
     liver, spleen = (np.median(hu[mask == number]) for number in (4, 5))
     assert 45 <= liver <= 65
@@ -114,7 +114,7 @@ def test_liver_and_spleen_have_their_ct_numbers():
 
 @pytest.mark.parametrize(("seed", "contrast"), [(1, True), (3, False)])
 def test_lung_vessels_hold_the_same_blood_as_the_heart(seed, contrast):
-    patient = PhantomPatient(seed, size=256)
+    patient = SyntheticPatient(seed, size=256)
     z = 0.45 * patient.build.lung_mm
     hu, lung, _ = patient.render_slice(z, 1)
     filled = rasterize_beads(patient.trees.vessels, z, 1, 256, patient.pixel_mm) == 1
@@ -124,7 +124,7 @@ def test_lung_vessels_hold_the_same_blood_as_the_heart(seed, contrast):
 
 @pytest.mark.parametrize("seed", [3, 4, 346])
 def test_bones_of_slim_patients_stay_under_the_skin(seed):
-    patient = PhantomPatient(seed, size=192, fov_mm=440)
+    patient = SyntheticPatient(seed, size=192, fov_mm=440)
     assert patient.build.fat_mm < 10
     for u in (0.08, 0.2, 0.4, 0.74):
         hu = patient.render_slice(u * patient.build.lung_mm, 1)[0]

@@ -7,7 +7,7 @@ import pytest
 
 from p2pftl.synthetic.anatomy.lesions import Nodule
 from p2pftl.synthetic.anatomy.outlines import outline_organs
-from p2pftl.synthetic.anatomy.patient import PhantomPatient
+from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.synthetic.anatomy.shapes import pixel_centres
 from p2pftl.synthetic.anatomy.texture import GRAIN, Texture
 from p2pftl.synthetic.anatomy.vessels import rasterize_beads
@@ -17,7 +17,7 @@ NONE = np.zeros((0, 3), np.float32)
 
 @pytest.fixture(scope="module")
 def healthy():
-    return PhantomPatient(11)
+    return SyntheticPatient(11)
 
 
 def middle(patient, u=0.5):
@@ -34,7 +34,7 @@ def with_ball(patient, diameter, place=(-65.0, 10.0)):
         np.zeros(1, np.float32),
         NONE,
     )
-    bearer = PhantomPatient(patient.seed, "normal", 256)
+    bearer = SyntheticPatient(patient.seed, "normal", 256)
     bearer.lesions = (ball,)
     return bearer
 
@@ -59,7 +59,7 @@ def test_organs_have_their_densities(healthy):
 
 def test_a_slice_does_not_depend_on_what_was_asked_before():
     for pathology in ("nodule", "mixed"):
-        first, second = PhantomPatient(5, pathology), PhantomPatient(5, pathology)
+        first, second = SyntheticPatient(5, pathology), SyntheticPatient(5, pathology)
         z = first.choose_levels(1)[0]
         second.render_slice(z - 40, 3)
         second.render_slice(z + 7, 1)
@@ -87,7 +87,7 @@ def test_texture_is_continuous_and_the_same_in_every_direction():
 @pytest.mark.parametrize("pathology", ["ggo", "consolidation", "mixed", "nodule"])
 def test_the_diseased_show_their_lesion_where_they_are_looked_at(pathology):
     for seed in range(4):
-        patient = PhantomPatient(seed, pathology)
+        patient = SyntheticPatient(seed, pathology)
         for z in patient.choose_levels(2):
             _, lung, lesion = patient.render_slice(z, 1.5)
             assert lesion.sum() >= 15
@@ -98,14 +98,14 @@ def test_the_diseased_show_their_lesion_where_they_are_looked_at(pathology):
 def test_most_patients_have_levels_without_disease(pathology):
     free = 0
     for seed in range(6):
-        patient = PhantomPatient(seed, pathology)
+        patient = SyntheticPatient(seed, pathology)
         levels = np.linspace(0.12, 0.95, 8) * patient.build.lung_mm
         free += any(not patient.render_slice(z, 1)[2].any() for z in levels)
     assert free >= 5
 
 
 def test_disease_changes_nothing_outside_the_lungs():
-    well, ill = PhantomPatient(9), PhantomPatient(9, "consolidation")
+    well, ill = SyntheticPatient(9), SyntheticPatient(9, "consolidation")
     z = ill.choose_levels(1)[0]
     (before, lung, _), (after, *_) = well.render_slice(z, 1), ill.render_slice(z, 1)
     outside = ~lung
@@ -142,7 +142,7 @@ def test_thick_slices_wash_out_small_nodules(healthy):
 
 
 def test_the_same_body_is_seen_at_both_sizes():
-    small, large = PhantomPatient(6, "ggo", 128), PhantomPatient(6, "ggo", 256)
+    small, large = SyntheticPatient(6, "ggo", 128), SyntheticPatient(6, "ggo", 256)
     z = small.choose_levels(1)[0]
     coarse, fine = (
         small.render_slice(z, 1.5)[0],
@@ -165,13 +165,13 @@ def test_vessels_reach_the_outer_third_of_the_lung(healthy):
 
 
 def test_patients_differ_and_are_the_same_again():
-    one, again, other = PhantomPatient(21), PhantomPatient(21), PhantomPatient(22)
+    one, again, other = SyntheticPatient(21), SyntheticPatient(21), SyntheticPatient(22)
     assert one.build == again.build
     assert np.array_equal(one.trees.vessels.centre, again.trees.vessels.centre)
     assert one.build != other.build
 
 
 def test_the_healthy_are_cut_where_a_lesion_might_have_been():
-    levels = [PhantomPatient(seed).choose_levels(2) for seed in range(12)]
+    levels = [SyntheticPatient(seed).choose_levels(2) for seed in range(12)]
     assert all(len(pair) == 2 and pair[0] < pair[1] for pair in levels)
     assert np.std([pair[0] for pair in levels]) > 20

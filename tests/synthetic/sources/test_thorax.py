@@ -21,7 +21,7 @@ from p2pftl.rng import make_generator
 from p2pftl.synthetic.acquisition import simulate_acquisition
 from p2pftl.synthetic.anatomy import render
 from p2pftl.synthetic.sources import thorax
-from p2pftl.synthetic.sources.thorax import TASK_CLASSES, Phantom
+from p2pftl.synthetic.sources.thorax import TASK_CLASSES, SyntheticCT
 from p2pftl.synthetic.study_stream import Arrivals, StudyArchive
 
 SCANNERS = {
@@ -47,7 +47,9 @@ def prepared(source, seed=7, progress=lambda done, of: None):
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory):
-    return Phantom(task="consolidation", patients=6, cache=str(tmp_path_factory.mktemp("cache")))
+    return SyntheticCT(
+        task="consolidation", patients=6, cache=str(tmp_path_factory.mktemp("cache"))
+    )
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +59,7 @@ def shards(source):
 
 @pytest.mark.parametrize("task", TASK_CLASSES)
 def test_classes_are_balanced_and_a_patient_has_one(task):
-    catalogue = Phantom(task=task, patients=41, slices=3).list_samples({}, 1)
+    catalogue = SyntheticCT(task=task, patients=41, slices=3).list_samples({}, 1)
     assert catalogue.synthetic
     assert catalogue.unit == "HU"
     assert catalogue.classes == TASK_CLASSES[task]
@@ -69,13 +71,13 @@ def test_classes_are_balanced_and_a_patient_has_one(task):
 
 
 def test_the_seed_decides_who_is_ill():
-    labels = [[s.label for s in Phantom().list_samples({}, seed).samples] for seed in (1, 1, 2)]
+    labels = [[s.label for s in SyntheticCT().list_samples({}, seed).samples] for seed in (1, 1, 2)]
     assert labels[0] == labels[1] != labels[2]
 
 
 def test_too_few_patients_for_the_classes_are_refused():
     with pytest.raises(DataError, match="E304"):
-        Phantom(task="lesion_type", patients=7).list_samples({}, 1)
+        SyntheticCT(task="lesion_type", patients=7).list_samples({}, 1)
 
 
 def test_patients_are_scanned_by_their_own_twin_and_test_patients_of_none_by_all_in_turn(shards):
@@ -95,7 +97,7 @@ def test_patients_are_scanned_by_their_own_twin_and_test_patients_of_none_by_all
 
 
 def test_a_test_patient_is_scanned_at_its_own_site_also_if_nobody_trains_there():
-    samples = Phantom(patients=4, slices=1).list_samples(SCANNERS, 7).samples
+    samples = SyntheticCT(patients=4, slices=1).list_samples(SCANNERS, 7).samples
     shards = {"ct-02": Shard(samples[2:], (), samples[:2], own_test=samples[:2])}
     assigned = thorax.assign_scanners(shards, SCANNERS)
     assert {scanner for _, scanner in assigned.values()} == {SCANNERS["ct-02"]}
@@ -140,7 +142,7 @@ def test_what_is_in_the_cache_is_not_made_again(source, shards):
 
 
 def test_a_lost_series_comes_back_byte_for_byte_and_progress_is_told(tmp_path):
-    source = Phantom(patients=4, slices=1, cache=str(tmp_path))
+    source = SyntheticCT(patients=4, slices=1, cache=str(tmp_path))
     made = (tmp_path / "phantom").iterdir
     shards = prepared(source)
     kept = {path.name: (path / "0001.dcm").read_bytes() for path in made()}
@@ -252,28 +254,28 @@ def test_a_cache_without_its_anatomy_says_so(tmp_path, source, shards, file, cod
 
 def test_environment_and_home_name_the_cache(monkeypatch, tmp_path):
     monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "from-env"))
-    source = Phantom(patients=4, slices=1)
+    source = SyntheticCT(patients=4, slices=1)
     assert prepared(source)["ct-02"].train[0].file.startswith(str(tmp_path / "from-env"))
 
 
 def test_a_cache_that_cannot_be_written_is_named(tmp_path):
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(DataError, match="E307"):
-        prepared(Phantom(patients=4, slices=1, cache=str(tmp_path / "file")))
+        prepared(SyntheticCT(patients=4, slices=1, cache=str(tmp_path / "file")))
 
 
 def test_reading_before_preparing_says_so():
-    source = Phantom(patients=4)
+    source = SyntheticCT(patients=4)
     with pytest.raises(DataError, match="E301"):
         source.read(source.list_samples({}, 1).samples[:1])
 
 
 def test_reading_nothing_gives_an_empty_cohort():
-    assert len(Phantom().read([])) == 0
+    assert len(SyntheticCT().read([])) == 0
 
 
 def test_a_damaged_file_is_refused_without_its_values(tmp_path):
-    source = Phantom(patients=4, slices=1, cache=str(tmp_path))
+    source = SyntheticCT(patients=4, slices=1, cache=str(tmp_path))
     sample = prepared(source)["ct-02"].train[0]
     with open(sample.file, "r+b") as file:
         file.truncate(9000)

@@ -13,13 +13,13 @@ from p2pftl.data.split import Iid, split_into_shards
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import DataError
 from p2pftl.synthetic.anatomy.outlines import STRUCTURES
-from p2pftl.synthetic.sources.volumes import PhantomVolumes, VolumeCase, render_volume
+from p2pftl.synthetic.sources.volumes import SyntheticVolumes, VolumeCase, render_volume
 
-SMALL = PhantomVolumes(patients=9, slices=12, size=32)
+SMALL = SyntheticVolumes(patients=9, slices=12, size=32)
 SCANNERS = {"ct-01": Scanner(kernel="soft"), "ct-02": Scanner(hu_offset=40), "ct-03": Scanner()}
 
 
-def deal(source: PhantomVolumes, seed: int = 3) -> dict[str, Shard]:
+def deal(source: SyntheticVolumes, seed: int = 3) -> dict[str, Shard]:
     """The volumes of each twin, drawn."""
     shards = split_into_shards(
         source.list_samples(SCANNERS, seed), list(SCANNERS), Iid(), 0.2, 0, seed
@@ -28,8 +28,8 @@ def deal(source: PhantomVolumes, seed: int = 3) -> dict[str, Shard]:
 
 
 @pytest.fixture(scope="module")
-def shards(phantoms: Path) -> dict[str, Shard]:
-    return deal(replace(SMALL, cache=str(phantoms)))
+def shards(synthetic_cache: Path) -> dict[str, Shard]:
+    return deal(replace(SMALL, cache=str(synthetic_cache)))
 
 
 def structure(cohort: VolumeCohort, name: str, row: int = 0) -> np.ndarray:
@@ -70,8 +70,10 @@ def test_what_a_twin_did_not_contour_is_nowhere_in_its_masks(shards: dict[str, S
     assert np.any([cohort.contoured[0] for cohort in by_twin.values()], axis=0).all()
 
 
-def test_contours_name_the_structures_of_some_twins_and_others_have_all(phantoms: Path) -> None:
-    source = replace(SMALL, cache=str(phantoms), contours={"ct-02": ("lungs", "liver")})
+def test_contours_name_the_structures_of_some_twins_and_others_have_all(
+    synthetic_cache: Path,
+) -> None:
+    source = replace(SMALL, cache=str(synthetic_cache), contours={"ct-02": ("lungs", "liver")})
     read = {name: source.read(shard.train).contoured[0] for name, shard in deal(source).items()}
     assert read["ct-02"].tolist() == [True, False, False, True, False]
     assert read["ct-01"].all()

@@ -17,13 +17,13 @@ from p2pftl.learning.interfaces import Teacher
 from p2pftl.learning.transfer import Head
 from p2pftl.scenario.load import load_scenario
 from p2pftl.strategies.knowledge.experts import Experts
-from p2pftl.strategies.knowledge.policies import ClosedForm, extend_layout
+from p2pftl.strategies.knowledge.policies import Fed3R, extend_layout
 from p2pftl.tasks.classification.experts import ExpertsTask, attend_to_experts, mix_experts
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.runner.end_to_end.test_equal_conditions import SKEWED, run_skewed
 from tests.runs import write_scenario
-from tests.tasks.classification.test_closed_form import NOW, closed
-from tests.tasks.classification.test_discriminant import COHORTS, MODEL, SPEC, START
+from tests.tasks.classification.test_fed3r import NOW, closed
+from tests.tasks.classification.test_lda import COHORTS, MODEL, SPEC, START
 
 
 def build_experts(policy: Experts) -> ExpertsTask:
@@ -51,7 +51,9 @@ def test_the_attention_does_not_depend_on_the_order_in_which_neighbours_were_hea
     a, b = np.random.default_rng(1).standard_normal((2, len(start)), np.float32)
     teachers = [Teacher("a", a, 0.5, 1), Teacher("b", b, 0.5, 1)]
     first, second = (
-        task.layout.unflatten(task.fit(start, 0, NOW, None, heard).vector)["neighbour_experts.gate"]
+        task.layout.unflatten(task.train_locally(start, 0, NOW, None, heard).vector)[
+            "neighbour_experts.gate"
+        ]
         for heard in (teachers, teachers[::-1])
     )
     assert len(first) == len(MODEL.layout.unflatten(START)["head.bias"])
@@ -61,7 +63,7 @@ def test_the_attention_does_not_depend_on_the_order_in_which_neighbours_were_hea
 
 def test_without_neighbours_the_mixture_is_the_own_model() -> None:
     task = build_experts(Experts())
-    vector = task.fit(task.initial_parameters(), 0, NOW, None).vector
+    vector = task.train_locally(task.initial_parameters(), 0, NOW, None).vector
     plain = task.task.score(task.split_vector(vector)[0], "test", NOW, 0)
     assert task.score(vector, "test", NOW, 0)["loss"] == pytest.approx(plain["loss"])
     assert task.workload(0, NOW).shared == ("head.weight", "head.bias")
@@ -69,12 +71,12 @@ def test_without_neighbours_the_mixture_is_the_own_model() -> None:
 
 @pytest.mark.parametrize("gate", ["attention", "linear"])
 def test_the_gate_finds_the_neighbour_that_is_right(gate: Literal["attention", "linear"]) -> None:
-    ridge = closed(ClosedForm())
-    statistics = ridge.fit(ridge.initial_parameters(), 0, NOW, None).vector
+    ridge = closed(Fed3R())
+    statistics = ridge.train_locally(ridge.initial_parameters(), 0, NOW, None).vector
     right = ridge.policy.set_head(*ridge.split_vector(statistics), MODEL.layout)
     task = build_experts(Experts(steps=50, lr=0.1, gate=gate))
     teachers = [Teacher("right", right, 0.5, 1), Teacher("wrong", -2 * right, 0.5, 1)]
-    vector = task.fit(task.initial_parameters(), 0, NOW, None, teachers).vector
+    vector = task.train_locally(task.initial_parameters(), 0, NOW, None, teachers).vector
     best = task.task.score(right, "train", NOW, 0)["loss"]
     assert task.score(vector, "train", NOW, 0)["loss"] < best + 0.02 < math.log(3) / 2
 
@@ -84,7 +86,7 @@ def test_a_sender_keeps_its_place_and_an_absent_one_its_head() -> None:
     vector = task.initial_parameters()
     for heard in ({"b": 1}, {"a": 2, "c": 3}, {"b": 4}):
         teachers = [Teacher(name, np.full_like(vector, n), 1, 1) for name, n in heard.items()]
-        vector = task.fit(vector, 0, NOW, None, teachers).vector
+        vector = task.train_locally(vector, 0, NOW, None, teachers).vector
     assert task.layout.unflatten(vector)["neighbour_experts.heads"].mean((1, 2)).tolist() == [4, 2]
 
 

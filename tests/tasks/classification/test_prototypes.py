@@ -70,7 +70,7 @@ def split_statistics(vector: Vector) -> tuple[np.ndarray, np.ndarray]:
 
 def test_after_a_fit_the_vector_holds_sum_and_count_of_the_embeddings_of_each_class() -> None:
     task = prototyped()
-    vector = task.fit(task.initial_parameters(), 0, CurrentData(), None).vector
+    vector = task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
     sums, counts = split_statistics(vector)
     seen = embedded(vector[: MODEL.layout.size], COHORTS["train"])
     assert counts.tolist() == [12, 12, 0]
@@ -192,15 +192,16 @@ def test_a_prototype_where_the_embedding_already_is_pulls_at_nothing() -> None:
 
 def test_the_first_fit_is_a_plain_one_bit_for_bit_and_so_is_one_without_weight() -> None:
     task = prototyped()
-    first = task.fit(task.initial_parameters(), 0, CurrentData(), None)
+    first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
     assert (
         first.vector[: MODEL.layout.size].tobytes()
-        == task.task.fit(START, 0, CurrentData(), None).vector.tobytes()
+        == task.task.train_locally(START, 0, CurrentData(), None).vector.tobytes()
     )
     light = replace(task, policy=Prototypes(weight=0))
-    second = light.fit(first.vector, 1, CurrentData(), None).vector[: MODEL.layout.size]
+    second = light.train_locally(first.vector, 1, CurrentData(), None).vector[: MODEL.layout.size]
     assert np.allclose(
-        second, task.task.fit(first.vector[: MODEL.layout.size], 1, CurrentData(), None).vector
+        second,
+        task.task.train_locally(first.vector[: MODEL.layout.size], 1, CurrentData(), None).vector,
     )
 
 
@@ -210,7 +211,7 @@ def test_a_pulled_fit_ends_nearer_to_the_prototypes_than_a_plain_one() -> None:
 
     def apart(weight: float) -> float:
         task = prototyped(Prototypes(weight=weight))
-        learnt = task.fit(np.concatenate((START, known)), 0, CurrentData(), None).vector
+        learnt = task.train_locally(np.concatenate((START, known)), 0, CurrentData(), None).vector
         return float(
             np.square(embedded(learnt[: MODEL.layout.size], COHORTS["train"]) - 0.3).mean()
         )
@@ -230,8 +231,8 @@ def test_what_is_scored_is_the_model_and_a_look_at_the_own_images_takes_a_third_
 
 def test_a_twin_that_adapts_keeps_what_it_knew() -> None:
     task = prototyped()
-    before = task.fit(task.initial_parameters(), 0, CurrentData(), None).vector
-    after = task.fit(before, 1, CurrentData(adapt=True), None).vector
+    before = task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
+    after = task.train_locally(before, 1, CurrentData(adapt=True), None).vector
     assert [part.tolist() for part in split_statistics(after)] == [
         part.tolist() for part in split_statistics(before)
     ]

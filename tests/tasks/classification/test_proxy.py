@@ -12,7 +12,7 @@ import torch
 from torch.nn.functional import log_softmax, nll_loss
 
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import CurrentData, FitDiverged
+from p2pftl.learning.interfaces import CurrentData, TrainingDiverged
 from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
 from p2pftl.learning.training import fit_model
 from p2pftl.learning.transfer import FedPer, Full, Head, Transfer
@@ -80,7 +80,9 @@ def test_both_networks_learn_by_the_published_losses_written_by_hand() -> None:
         f_steps.step()
         g_steps.step()
     task = proxied(Proxy(share=a))
-    private, proxy = halves(task.fit(task.initial_parameters(), 0, CurrentData(), None).vector)
+    private, proxy = halves(
+        task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
+    )
     assert np.allclose(private, f.to_vector(), rtol=1e-4, atol=1e-5)
     assert np.allclose(proxy, g.to_vector(), rtol=1e-4, atol=1e-5)
     assert np.abs(private - START).max() > 1e-3
@@ -97,7 +99,9 @@ def batches() -> list[np.ndarray]:
 
 def test_without_a_share_the_private_model_learns_as_if_it_were_alone() -> None:
     task = proxied(Proxy(share=0))
-    private, _ = halves(task.fit(task.initial_parameters(), 0, CurrentData(), None).vector)
+    private, _ = halves(
+        task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
+    )
     lesson = Full().plan(0, MODEL.layout)
     alone = fit_model(
         MODEL, START, COHORTS["train"], RECIPE, lesson, Full(), seed=1, twin="ct-01", round=0
@@ -136,7 +140,7 @@ def test_with_a_frozen_body_both_bodies_stay_and_both_heads_learn() -> None:
     task = proxied(transfer=Head())
     ((start, _),) = MODEL.layout.ranges(MODEL.layout.names_in_groups(MODEL.layout.depth - 1))
     for now, before in zip(
-        halves(task.fit(task.initial_parameters(), 0, CurrentData(), None).vector),
+        halves(task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector),
         (START, FIRST),
         strict=True,
     ):
@@ -150,7 +154,7 @@ def test_a_proxy_of_another_backbone_is_trained_and_shared_as_a_whole() -> None:
     assert task.workload(0, CurrentData()).shared == tuple(
         PROXY_PREFIX + name for name in theirs.names
     )
-    learnt = task.fit(task.initial_parameters(), 0, CurrentData(), None).vector
+    learnt = task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
     assert len(learnt) == MODEL.layout.size + theirs.size
     assert (learnt[MODEL.layout.size :] != task.initial_proxy).any()
     assert (learnt[: MODEL.layout.size] != START).any()
@@ -170,7 +174,9 @@ def test_what_is_scored_is_the_private_model_whatever_the_proxy_is() -> None:
 
 def test_a_fit_is_the_same_twice_and_costs_two() -> None:
     task = proxied()
-    one, other = (task.fit(task.initial_parameters(), 3, CurrentData(), None) for _ in range(2))
+    one, other = (
+        task.train_locally(task.initial_parameters(), 3, CurrentData(), None) for _ in range(2)
+    )
     assert one.vector.tobytes() == other.vector.tobytes()
     assert one.trained_fraction == 1.0
     assert task.workload(0, CurrentData()).samples == 2 * 24
@@ -179,17 +185,18 @@ def test_a_fit_is_the_same_twice_and_costs_two() -> None:
 
 def test_the_private_optimiser_remembers_where_the_recipe_says_so() -> None:
     task = proxied(recipe=replace(RECIPE, reset_optimizer=False))
-    first = task.fit(task.initial_parameters(), 0, CurrentData(), None)
+    first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
     assert first.optimizer_state is not None
-    second = task.fit(first.vector, 1, CurrentData(), first.optimizer_state)
+    second = task.train_locally(first.vector, 1, CurrentData(), first.optimizer_state)
     assert (
-        second.vector.tobytes() != task.fit(first.vector, 1, CurrentData(), None).vector.tobytes()
+        second.vector.tobytes()
+        != task.train_locally(first.vector, 1, CurrentData(), None).vector.tobytes()
     )
 
 
 def test_a_twin_that_adapts_leaves_its_proxy_alone() -> None:
     task = proxied()
-    learnt = task.fit(task.initial_parameters(), 0, CurrentData(adapt=True), None)
+    learnt = task.train_locally(task.initial_parameters(), 0, CurrentData(adapt=True), None)
     private, proxy = halves(learnt.vector)
     assert proxy.tobytes() == FIRST.tobytes()
     assert (private != START).any()
@@ -199,8 +206,8 @@ def test_a_twin_that_adapts_leaves_its_proxy_alone() -> None:
 def test_a_proxy_that_diverged_is_refused_by_name() -> None:
     task = proxied()
     broken = np.concatenate((START, np.full(len(FIRST), np.nan, np.float32)))
-    with pytest.raises(FitDiverged, match="ct-01, round 2"):
-        task.fit(broken, 2, CurrentData(), None)
+    with pytest.raises(TrainingDiverged, match="ct-01, round 2"):
+        task.train_locally(broken, 2, CurrentData(), None)
 
 
 def test_with_the_balanced_loss_the_proxy_is_weighed_too() -> None:
@@ -212,7 +219,9 @@ def test_with_the_balanced_loss_the_proxy_is_weighed_too() -> None:
     moved = []
     for loss in ("cross_entropy", "balanced"):
         task = proxied(Proxy(share=0), recipe=replace(RECIPE, loss=loss))  # type: ignore[arg-type]
-        learnt = task.fit(task.initial_parameters(), 0, CurrentData(1, {"train": shard}), None)
+        learnt = task.train_locally(
+            task.initial_parameters(), 0, CurrentData(1, {"train": shard}), None
+        )
         ((start, stop),) = MODEL.layout.ranges(("head.bias",))
         moved.append(float(np.abs(halves(learnt.vector)[1] - FIRST)[start:stop].sum()))
     assert moved[1] < 0.7 * moved[0]

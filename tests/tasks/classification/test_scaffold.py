@@ -14,7 +14,7 @@ from p2pftl.strategies.knowledge.scaffold import Scaffold, sum_step_lengths
 from p2pftl.tasks.classification.scaffold import ScaffoldTask
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs
-from tests.tasks.classification.test_discriminant import COHORTS, MODEL, SPEC, START
+from tests.tasks.classification.test_lda import COHORTS, MODEL, SPEC, START
 
 SIZE, NOW = len(START), CurrentData()
 
@@ -32,9 +32,9 @@ def parts(vector: Vector) -> tuple[Vector, Vector, Vector]:
 
 def test_the_first_fit_is_a_plain_one_and_its_mean_gradient_is_sent() -> None:
     task = scaffold(epochs=4)
-    fit = task.fit(task.initial_parameters(), 0, NOW, None)
-    model, own, sent = parts(fit.vector)
-    np.testing.assert_array_equal(model, task.task.fit(START, 0, NOW, None).vector)
+    training = task.train_locally(task.initial_parameters(), 0, NOW, None)
+    model, own, sent = parts(training.vector)
+    np.testing.assert_array_equal(model, task.task.train_locally(START, 0, NOW, None).vector)
     np.testing.assert_allclose(own, (START - model) / (4 * 0.01), rtol=1e-5)
     assert sent.tobytes() == own.tobytes()
     assert len(task.workload(0, NOW).shared) == 2 * len(task.task.workload(0, NOW).shared)
@@ -43,7 +43,7 @@ def test_the_first_fit_is_a_plain_one_and_its_mean_gradient_is_sent() -> None:
 def test_a_step_goes_along_g_minus_own_plus_mean_and_the_new_control_is_the_gradient() -> None:
     """With one step from x option II gives back the gradient at x, whatever c and c_i are."""
     task = scaffold()
-    gradient = (START - task.task.fit(START, 0, NOW, None).vector) / 0.01
+    gradient = (START - task.task.train_locally(START, 0, NOW, None).vector) / 0.01
     rng = np.random.default_rng(1)
     is_trained = np.concatenate(
         [
@@ -52,7 +52,9 @@ def test_a_step_goes_along_g_minus_own_plus_mean_and_the_new_control_is_the_grad
         ]
     )
     own, mean = (rng.normal(size=SIZE).astype(np.float32) * is_trained for _ in range(2))
-    model, new, _ = parts(task.fit(np.concatenate((START, own, mean)), 0, NOW, None).vector)
+    model, new, _ = parts(
+        task.train_locally(np.concatenate((START, own, mean)), 0, NOW, None).vector
+    )
     np.testing.assert_allclose(model, START - 0.01 * (gradient - own + mean), atol=1e-5)
     np.testing.assert_allclose(new, gradient, atol=2e-3)
 
@@ -64,7 +66,7 @@ def test_with_momentum_the_length_of_the_steps_is_counted() -> None:
 
 def test_two_twins_with_controls_stay_closer_together_than_without() -> None:
     tasks = [scaffold(name, epochs=5, lr=0.05) for name in ("ct-01", "ct-02")]
-    first = [task.fit(task.initial_parameters(), 0, NOW, None).vector for task in tasks]
+    first = [task.train_locally(task.initial_parameters(), 0, NOW, None).vector for task in tasks]
     mean = np.mean(first, axis=0, dtype=np.float64).astype(np.float32)
 
     def measure_distance(controlled: bool) -> float:
@@ -72,7 +74,7 @@ def test_two_twins_with_controls_stay_closer_together_than_without() -> None:
         for task, vector in zip(tasks, first, strict=True):
             own = parts(vector)[1]
             start = np.concatenate((mean[:SIZE], own, mean[2 * SIZE :] if controlled else own))
-            ends.append(parts(task.fit(start, 1, NOW, None).vector)[0])
+            ends.append(parts(task.train_locally(start, 1, NOW, None).vector)[0])
         return float(np.linalg.norm(ends[0] - ends[1]))
 
     assert measure_distance(controlled=True) < 0.8 * measure_distance(controlled=False)

@@ -48,8 +48,8 @@ def test_a_scene_s_studies_count_as_if_they_were_the_task_s_own(
     other = {"train": blobs(13, seed=5), "validation": blobs(4, seed=6)}
     scene, moved, own = CurrentData(3, other), task(model, transfer), task(model, transfer, **other)
     assert (
-        moved.fit(START, 0, scene, None).vector.tobytes()
-        == own.fit(START, 0, CurrentData(), None).vector.tobytes()
+        moved.train_locally(START, 0, scene, None).vector.tobytes()
+        == own.train_locally(START, 0, CurrentData(), None).vector.tobytes()
     )
     assert moved.score(START, "validation", scene, 0) == own.score(
         START, "validation", CurrentData(), 0
@@ -82,8 +82,8 @@ def test_features_of_studies_that_are_learnt_from_no_more_leave_the_memory(model
         scene = CurrentData(version, {"train": blobs(18 + version % 3, seed=version)})
         for round in range(2):
             assert (
-                kept.fit(START, round, scene, None).vector.tobytes()
-                == computed.fit(START, round, scene, None).vector.tobytes()
+                kept.train_locally(START, round, scene, None).vector.tobytes()
+                == computed.train_locally(START, round, scene, None).vector.tobytes()
             )
         del scene
         gc.collect()
@@ -93,7 +93,7 @@ def test_features_of_studies_that_are_learnt_from_no_more_leave_the_memory(model
 
 def test_adapting_trains_normalisation_and_head_alone_and_shares_nothing(model: Model) -> None:
     one, scene = task(model, Full()), CurrentData(1, adapt=True)
-    learnt = one.fit(START, 0, scene, None)
+    learnt = one.train_locally(START, 0, scene, None)
     layout = model.layout
     private = {*layout.names} - {*FedBN().plan(0, layout).shared}
     spans = dict(zip(layout.names, layout.spans, strict=True))
@@ -146,12 +146,12 @@ def test_brighter_images_after_a_change_are_learnt_by_adapting(model: Model) -> 
         7,
         2,
     )
-    vector = one.fit(START, 0, CurrentData(), None).vector
+    vector = one.train_locally(START, 0, CurrentData(), None).vector
     later = CurrentData(
         1, {"train": shifted(64, 3, 90), "validation": shifted(64, 4, 90)}, adapt=True
     )
     before = one.score(vector, "validation", later, 1)["balanced_accuracy"]
-    after = one.score(one.fit(vector, 1, later, None).vector, "validation", later, 1)[
+    after = one.score(one.train_locally(vector, 1, later, None).vector, "validation", later, 1)[
         "balanced_accuracy"
     ]
     assert after > 0.85
@@ -166,8 +166,8 @@ def test_the_task_fits_by_the_rate_of_the_round(model: Model) -> None:
         "ct-01", model, START, OWN, replace(RECIPE, lr=RECIPE.lr / 4), Full(), 7, 2
     )
     assert (
-        falling.fit(START, 2, CurrentData(), None).vector.tobytes()
-        == slower.fit(START, 2, CurrentData(), None).vector.tobytes()
+        falling.train_locally(START, 2, CurrentData(), None).vector.tobytes()
+        == slower.train_locally(START, 2, CurrentData(), None).vector.tobytes()
     )
 
 

@@ -23,7 +23,7 @@ from p2pftl.learning.interfaces import CurrentData, OptimizerState
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
 from p2pftl.params import Vector
-from p2pftl.synthetic.sources.boxes import PhantomBoxes
+from p2pftl.synthetic.sources.boxes import SyntheticBoxes
 from p2pftl.tasks.detection.config import DetectorSpec
 from p2pftl.tasks.detection.model import Detector
 from p2pftl.tasks.detection.task import DetectionTask, get_ground_truth
@@ -52,7 +52,7 @@ class Trial:
 
 def cohorts(seed: int, trial: Trial, cache: str) -> dict[str, BoxCohort]:
     """Patients of this seed, none in two cohorts."""
-    source = PhantomBoxes(patients=2 * (trial.train + trial.test), cache=cache)
+    source = SyntheticBoxes(patients=2 * (trial.train + trial.test), cache=cache)
     ill = [sample for sample in source.list_samples({}, seed).samples if sample.label]
     cut = trial.train * source.slices
     shards = {"ct-01": Shard(tuple(ill[:cut]), (), tuple(ill[cut:]))}
@@ -78,7 +78,7 @@ def trained(
     vector = model.to_vector()
     for round, recipe in enumerate((fast, replace(fast, lr=2e-4, epochs=trial.epochs[1]))):
         task = DetectionTask("ct-01", model, vector, images, recipe, Full(), seed)
-        learnt = task.fit(vector, round, CurrentData(), memory)
+        learnt = task.train_locally(vector, round, CurrentData(), memory)
         vector, memory = learnt.vector, learnt.optimizer_state
     return task, vector
 
@@ -145,14 +145,14 @@ def main(seeds: list[int], *, fine: bool) -> None:
                     if key in SHOWN or key.startswith("before")
                 }
                 print(seed, name, shown, flush=True)
-    for control in [*table[0]][1:]:
-        for metric in SHOWN if "map" in table[0][control] else ():
+    for local_baseline in [*table[0]][1:]:
+        for metric in SHOWN if "map" in table[0][local_baseline] else ():
             gains = [
-                scores["cascade 0.5, 0.6, 0.7"][metric] - scores[control][metric]
+                scores["cascade 0.5, 0.6, 0.7"][metric] - scores[local_baseline][metric]
                 for scores in table
             ]
             print(
-                f"cascade minus {control}, {metric}: {np.mean(gains):+.3f}",
+                f"cascade minus {local_baseline}, {metric}: {np.mean(gains):+.3f}",
                 [round(gain, 3) for gain in gains],
             )
 

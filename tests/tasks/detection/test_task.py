@@ -8,7 +8,7 @@ import torch
 
 from p2pftl.errors import DataError
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import CurrentData, FitDiverged, Task
+from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.learning.transfer import FedProx, FedRep, Full, GradualUnfreezing, Head, Transfer
 from p2pftl.tasks.detection.config import DetectorSpec
 from p2pftl.tasks.detection.geometry import GroundTruth
@@ -53,11 +53,11 @@ def test_the_same_fit_gives_the_same_bytes_and_leaves_torchs_random_state_alone(
 ) -> None:
     moving = task(model, start, replace(FAST, flip=True, shift=4))
     state = torch.random.get_rng_state()
-    first = moving.fit(start, 3, CurrentData(), None)
+    first = moving.train_locally(start, 3, CurrentData(), None)
     model.load(start * 2)  # another twin of the process was here
     torch.rand(3)
     torch.random.set_rng_state(state)
-    again = moving.fit(start, 3, CurrentData(), None)
+    again = moving.train_locally(start, 3, CurrentData(), None)
     assert first.vector.tobytes() == again.vector.tobytes()
     assert (first.loss, first.samples, first.steps, first.trained_fraction) == (
         again.loss,
@@ -66,11 +66,14 @@ def test_the_same_fit_gives_the_same_bytes_and_leaves_torchs_random_state_alone(
         1.0,
     )
     assert torch.equal(torch.random.get_rng_state(), state)
-    assert moving.fit(start, 4, CurrentData(), None).vector.tobytes() != first.vector.tobytes()
+    assert (
+        moving.train_locally(start, 4, CurrentData(), None).vector.tobytes()
+        != first.vector.tobytes()
+    )
 
 
 def test_a_frozen_body_stays_as_it_was(model: Detector, start: np.ndarray) -> None:
-    learnt = task(model, start, transfer=Head()).fit(start, 0, CurrentData(), None)
+    learnt = task(model, start, transfer=Head()).train_locally(start, 0, CurrentData(), None)
     head = model.layout.ranges(model.layout.names_in_groups(model.layout.depth - 1))[0][0]
     assert np.array_equal(learnt.vector[:head], start[:head])
     assert not np.array_equal(learnt.vector[head:], start[head:])
@@ -83,7 +86,8 @@ def test_an_adapting_twin_trains_norms_and_head_and_shares_nothing(
     one, scene = task(model, start), CurrentData(version=1, adapt=True)
     assert one.workload(0, scene).shared == ()
     before, after = (
-        model.layout.unflatten(vector) for vector in (start, one.fit(start, 0, scene, None).vector)
+        model.layout.unflatten(vector)
+        for vector in (start, one.train_locally(start, 0, scene, None).vector)
     )
     kinds = dict(zip(model.layout.names, model.layout.kinds, strict=True))
     moved = {name for name in before if not np.array_equal(before[name], after[name])}
@@ -103,9 +107,9 @@ def test_a_scene_stands_in_for_the_own_images(model: Detector, start: np.ndarray
         4,
         4,
     )
-    assert one.fit(start, 0, scene, None).samples == 4
+    assert one.train_locally(start, 0, scene, None).samples == 4
     with pytest.raises(DataError) as refused:
-        one.fit(start, 0, CurrentData(version=2, cohorts={"train": squares(0)}), None)
+        one.train_locally(start, 0, CurrentData(version=2, cohorts={"train": squares(0)}), None)
     assert refused.value.code == "E304"
 
 
@@ -113,13 +117,13 @@ def test_steps_and_phases_are_counted(model: Detector, start: np.ndarray) -> Non
     three = task(model, start, replace(FAST, steps=3))
     assert (
         three.workload(0, CurrentData()).samples
-        == three.fit(start, 0, CurrentData(), None).samples
+        == three.train_locally(start, 0, CurrentData(), None).samples
         == 12
     )
     both = task(model, start, transfer=FedRep())
     assert (
         both.workload(0, CurrentData()).samples
-        == both.fit(start, 0, CurrentData(), None).samples
+        == both.train_locally(start, 0, CurrentData(), None).samples
         == 16
     )
 
@@ -132,8 +136,8 @@ def test_remembered_moments_belong_to_their_entries(
         optimizer="adam" if optimizer == "adam" else "sgd", lr=1e-3, batch=8, reset_optimizer=False
     )
     one = task(model, start, recipe, GradualUnfreezing(every=1))
-    first = one.fit(start, 0, CurrentData(), None)
-    second = one.fit(first.vector, 1, CurrentData(), first.optimizer_state)
+    first = one.train_locally(start, 0, CurrentData(), None)
+    second = one.train_locally(first.vector, 1, CurrentData(), first.optimizer_state)
     assert first.optimizer_state is not None
     assert second.optimizer_state is not None
     head = model.layout.ranges(model.layout.names_in_groups(model.layout.depth - 1))[0][0]
@@ -149,17 +153,19 @@ def test_remembered_moments_belong_to_their_entries(
 
 def test_the_loss_of_the_policy_counts(model: Detector, start: np.ndarray) -> None:
     free, held = (
-        task(model, start, transfer=FedProx(mu)).fit(start, 0, CurrentData(), None).vector
+        task(model, start, transfer=FedProx(mu)).train_locally(start, 0, CurrentData(), None).vector
         for mu in (0.0, 100.0)
     )
     assert np.abs(held - start).sum() < np.abs(free - start).sum()
-    assert np.array_equal(free, task(model, start).fit(start, 0, CurrentData(), None).vector)
+    assert np.array_equal(
+        free, task(model, start).train_locally(start, 0, CurrentData(), None).vector
+    )
 
 
 def test_a_fit_that_diverges_says_so(model: Detector, start: np.ndarray) -> None:
     wild = task(model, start, Recipe(optimizer="sgd", lr=100.0, batch=1, epochs=2))
-    with pytest.raises(FitDiverged) as refused:
-        wild.fit(start * np.float32(1e30), 0, CurrentData(), None)
+    with pytest.raises(TrainingDiverged) as refused:
+        wild.train_locally(start * np.float32(1e30), 0, CurrentData(), None)
     assert refused.value.code == "E340"
 
 
@@ -187,7 +193,7 @@ def test_squares_are_found_after_a_few_steps(model: Detector, start: np.ndarray)
     cohorts = {"train": squares(24), "validation": squares(12, seed=1)}
     recipe = Recipe(optimizer="adam", lr=3e-3, batch=4, epochs=12, flip=True)
     one = DetectionTask("ct-01", model, start, cohorts, recipe, Full(), 7)
-    learnt = one.fit(start, 0, CurrentData(), None)
+    learnt = one.train_locally(start, 0, CurrentData(), None)
     before, after = (
         one.score(start, "validation", CurrentData(), 0),
         one.score(learnt.vector, "validation", CurrentData(), 0),

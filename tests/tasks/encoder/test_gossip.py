@@ -13,7 +13,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.networks.models import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full
-from p2pftl.protocol.event_queue import Message
+from p2pftl.protocol.event_queue import Envelope
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.simulation.interfaces import MessageDelivered
 from p2pftl.simulation.local import LocalSwarm
@@ -51,39 +51,39 @@ START = {model: model.to_vector() for model in (HEAD, DECODER)}
 
 
 class Tapped(LocalSwarm):
-    """Keeps every frame that is carried."""
+    """Keeps every message that is carried."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.frames: list[Message] = []
+        self.messages: list[Envelope] = []
 
     def _deliver(self, turn: int) -> MessageDelivered:
-        self.frames.append(self._in_flight[turn])
+        self.messages.append(self._in_flight[turn])
         return super()._deliver(turn)
 
 
 def played(
     task: Callable[[str, int, float], Any], folder: Path, **options: Any
-) -> tuple[Outcome, list[Message]]:
+) -> tuple[Outcome, list[Envelope]]:
     cloud = CloudSettings(every=1, wait=5.0, deadline=2.0)
     swarm = Tapped(**options)
     return conduct(
         toy(Ring(twins=3).build(1), rounds=2, cloud=cloud, task=task), swarm, folder
-    ), swarm.frames
+    ), swarm.messages
 
 
 def test_twins_with_other_label_sets_send_peers_and_cloud_their_encoder_and_no_more(
     tmp_path: Path,
 ) -> None:
-    outcome, frames = played(private, tmp_path)
+    outcome, messages = played(private, tmp_path)
     assert (
         {CLOUD, *CLASSES}
-        == {frame.sender for frame in frames}
-        == {frame.receiver for frame in frames}
+        == {message.sender for message in messages}
+        == {message.receiver for message in messages}
     )
     assert all(
-        frame.payload is not None and frame.payload.nbytes == 4 * HEAD.encoder_length
-        for frame in frames
+        message.payload is not None and message.payload.nbytes == 4 * HEAD.encoder_length
+        for message in messages
     )
     assert not outcome.degraded
     encoders = [vector[: HEAD.encoder_length] for vector in outcome.vectors.values()]
@@ -104,9 +104,9 @@ def test_the_order_in_which_answers_come_changes_nothing(
 
 
 def test_twins_pre_train_by_masked_images_under_gossip(tmp_path: Path) -> None:
-    outcome, frames = played(unlabelled, tmp_path)
+    outcome, messages = played(unlabelled, tmp_path)
     assert all(
-        frame.payload is not None and frame.payload.nbytes == 4 * DECODER.layout.size
-        for frame in frames
+        message.payload is not None and message.payload.nbytes == 4 * DECODER.layout.size
+        for message in messages
     )
     assert not outcome.degraded

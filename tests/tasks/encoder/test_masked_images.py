@@ -7,7 +7,7 @@ import pytest
 
 from p2pftl.errors import DataError
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import CurrentData, FitDiverged
+from p2pftl.learning.interfaces import CurrentData, TrainingDiverged
 from p2pftl.learning.networks.models import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full
 from p2pftl.rng import make_generator
@@ -52,7 +52,9 @@ def test_images_that_squares_do_not_fill_are_refused(side: int, unit: int) -> No
 def test_the_encoder_learns_to_restore_what_is_hidden() -> None:
     one = task(Recipe(optimizer="adam", lr=3e-3, batch=8, steps=150))
     before = one.score(START, "validation", CurrentData(), 0)
-    after = one.score(one.fit(START, 0, CurrentData(), None).vector, "validation", CurrentData(), 0)
+    after = one.score(
+        one.train_locally(START, 0, CurrentData(), None).vector, "validation", CurrentData(), 0
+    )
     assert after["gain"] > 0.15 > before["gain"]
     assert after["loss"] < before["loss"]
 
@@ -60,8 +62,8 @@ def test_the_encoder_learns_to_restore_what_is_hidden() -> None:
 def test_the_same_fit_gives_the_same_bytes_and_labels_have_no_part_in_it() -> None:
     poisoned = {split: mislabelled(cohort) for split, cohort in COHORTS.items()}
     one, other = (
-        task().fit(START, 3, CurrentData(), None),
-        task(**poisoned).fit(START, 3, CurrentData(), None),
+        task().train_locally(START, 3, CurrentData(), None),
+        task(**poisoned).train_locally(START, 3, CurrentData(), None),
     )
     assert one.vector.tobytes() == other.vector.tobytes()
     assert one.loss == other.loss
@@ -69,7 +71,7 @@ def test_the_same_fit_gives_the_same_bytes_and_labels_have_no_part_in_it() -> No
         START, "test", CurrentData(), 0
     )
     assert (
-        task(name="ct-02").fit(START, 3, CurrentData(), None).vector.tobytes()
+        task(name="ct-02").train_locally(START, 3, CurrentData(), None).vector.tobytes()
         != one.vector.tobytes()
     )
 
@@ -82,10 +84,10 @@ def test_a_score_is_under_the_same_masks_in_every_round() -> None:
 
 def test_an_optimiser_that_remembers_goes_on_where_it_was() -> None:
     recipe = Recipe(optimizer="adam", lr=1e-3, batch=8, epochs=1, reset_optimizer=False)
-    first = task(recipe).fit(START, 0, CurrentData(), None)
+    first = task(recipe).train_locally(START, 0, CurrentData(), None)
     assert first.optimizer_state is not None
     again, fresh = (
-        task(recipe).fit(first.vector, 1, CurrentData(), memory)
+        task(recipe).train_locally(first.vector, 1, CurrentData(), memory)
         for memory in (first.optimizer_state, None)
     )
     assert again.vector.tobytes() != fresh.vector.tobytes()
@@ -96,8 +98,8 @@ def test_an_optimiser_that_remembers_goes_on_where_it_was() -> None:
 def test_a_scene_s_images_take_the_place_of_the_task_s_own() -> None:
     other = {"train": stripes(10, seed=5)}
     assert (
-        task().fit(START, 0, CurrentData(1, other), None).vector.tobytes()
-        == task(**other).fit(START, 0, CurrentData(), None).vector.tobytes()
+        task().train_locally(START, 0, CurrentData(1, other), None).vector.tobytes()
+        == task(**other).train_locally(START, 0, CurrentData(), None).vector.tobytes()
     )
     assert task().workload(0, CurrentData(1, other)) == task(**other).workload(0, CurrentData())
     assert task().workload(0, CurrentData(1, other)).available_samples == 10
@@ -105,7 +107,7 @@ def test_a_scene_s_images_take_the_place_of_the_task_s_own() -> None:
 
 def test_an_adapting_twin_trains_norms_and_decoder_alone_and_shares_nothing() -> None:
     layout = MODEL.layout
-    learnt = task().fit(START, 0, CurrentData(1, adapt=True), None).vector
+    learnt = task().train_locally(START, 0, CurrentData(1, adapt=True), None).vector
     moved = {
         name
         for name, (start, stop) in zip(layout.names, layout.spans, strict=True)
@@ -127,8 +129,8 @@ def test_a_private_decoder_does_not_travel() -> None:
 
 
 def test_a_fit_that_diverges_says_so_and_one_without_images_cannot_begin() -> None:
-    with pytest.raises(FitDiverged):
-        task(Recipe(lr=100.0, steps=30)).fit(START * 1e4, 0, CurrentData(), None)
+    with pytest.raises(TrainingDiverged):
+        task(Recipe(lr=100.0, steps=30)).train_locally(START * 1e4, 0, CurrentData(), None)
     with pytest.raises(DataError):
-        task(train=stripes(0)).fit(START, 0, CurrentData(), None)
+        task(train=stripes(0)).train_locally(START, 0, CurrentData(), None)
     assert task(test=stripes(0)).score(START, "test", CurrentData(), 0) == {}

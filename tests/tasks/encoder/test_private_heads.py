@@ -44,7 +44,7 @@ def test_twins_with_other_classes_have_one_layout_and_share_the_encoder_only() -
 
 
 def test_outputs_that_a_twin_has_no_class_for_stay_as_they_were() -> None:
-    learnt = task(3).fit(START, 0, CurrentData(), None).vector
+    learnt = task(3).train_locally(START, 0, CurrentData(), None).vector
     assert np.array_equal(rows(learnt)[3:], rows(START)[3:])
     assert not np.array_equal(rows(learnt)[:3], rows(START)[:3])
 
@@ -67,10 +67,10 @@ def test_a_large_head_with_unused_outputs_learns_as_a_small_one() -> None:
             "head.bias": tensors["head.bias"][:2],
         }
     )
-    own = ClassificationTask("ct-01", small, begin, cohorts, RECIPE, Full(), 7, 2).fit(
+    own = ClassificationTask("ct-01", small, begin, cohorts, RECIPE, Full(), 7, 2).train_locally(
         begin, 0, CurrentData(), None
     )
-    mine = task(2, Full()).fit(START, 0, CurrentData(), None)
+    mine = task(2, Full()).train_locally(START, 0, CurrentData(), None)
     assert abs(own.loss - mine.loss) < 1e-4
     assert np.allclose(
         own.vector[: small.encoder_length], mine.vector[: MODEL.encoder_length], atol=2e-3
@@ -79,7 +79,7 @@ def test_a_large_head_with_unused_outputs_learns_as_a_small_one() -> None:
 
 def test_the_model_counts_all_outputs_again_after_a_fit_and_a_score() -> None:
     one = task(2)
-    one.score(one.fit(START, 0, CurrentData(), None).vector, "test", CurrentData(), 0)
+    one.score(one.train_locally(START, 0, CurrentData(), None).vector, "test", CurrentData(), 0)
     assert MODEL.outputs == MODEL.classes == 5
 
 
@@ -95,7 +95,7 @@ def test_few_labels_are_of_every_class_and_more_of_them_hold_the_fewer() -> None
 
 
 def test_fine_tuning_tells_encoders_apart_and_leaves_the_twin_as_it_was() -> None:
-    learnt = task(5, Full(), "ct-02").fit(START, 0, CurrentData(), None).vector
+    learnt = task(5, Full(), "ct-02").train_locally(START, 0, CurrentData(), None).vector
     one = replace(task(3), seed=1, receive_only=True, tune=1, last_round=2)
     before = one.score(learnt, "test", CurrentData(), 1)
     found = dict(one.score(learnt, "test", CurrentData(), 2))
@@ -116,6 +116,6 @@ def test_heads_of_other_meaning_are_never_fitted_together() -> None:
 
 
 def test_two_twins_in_turn_learn_what_each_learns_alone() -> None:
-    alone = task(3).fit(START, 0, CurrentData(), None).vector
-    task(5, name="ct-02").fit(START, 0, CurrentData(), None)
-    assert task(3).fit(START, 0, CurrentData(), None).vector.tobytes() == alone.tobytes()
+    alone = task(3).train_locally(START, 0, CurrentData(), None).vector
+    task(5, name="ct-02").train_locally(START, 0, CurrentData(), None)
+    assert task(3).train_locally(START, 0, CurrentData(), None).vector.tobytes() == alone.tobytes()

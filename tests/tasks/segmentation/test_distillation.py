@@ -58,7 +58,7 @@ def build(
 def teacher() -> Vector:
     """Return a model that knows both structures."""
     task = build((True, True))
-    return task.fit(task.initial_parameters(), 0, CurrentData(), None).vector
+    return task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
 
 
 @pytest.mark.parametrize("knowledge", [GCML(), Distil()], ids=type)
@@ -68,7 +68,7 @@ def test_a_structure_that_a_twin_has_not_contoured_is_learned_from_a_neighbour(
     def learn_fat(teachers: list[Teacher]) -> float:
         task = build((True, False), knowledge)
         vector = task.initial_parameters()
-        vector = task.fit(vector, 0, CurrentData(), None, teachers).vector
+        vector = task.train_locally(vector, 0, CurrentData(), None, teachers).vector
         return float(task.score(vector, "test", CurrentData(), 0)["dice_by_structure"]["fat"])
 
     alone, taught = learn_fat([]), learn_fat([Teacher("ct-02", teacher, 1.0, 8)])
@@ -79,7 +79,7 @@ def test_a_structure_that_a_twin_has_not_contoured_is_learned_from_a_neighbour(
 def test_the_received_model_learns_too(knowledge: DistillationPolicy, teacher: Vector) -> None:
     task = build((True, True), knowledge)
     teachers = [Teacher("ct-02", teacher, 1.0, 8)]
-    vector = task.fit(task.initial_parameters(), 0, CurrentData(), None, teachers).vector
+    vector = task.train_locally(task.initial_parameters(), 0, CurrentData(), None, teachers).vector
     assert task.score(vector, "test", CurrentData(), 0)["dice"] > 0.9
     peer = SHARED["peer model"].to_vector()
     assert peer.tobytes() != teacher.tobytes()
@@ -92,7 +92,9 @@ def test_similar_models_are_found_by_their_answers_for_the_twins_own_patches(
     task, start = build((True, True), Similar()), teacher + np.float32(0)
     noise = np.random.default_rng(1).normal(0, 0.3, len(start)).astype(np.float32)
     teachers = [Teacher("b", start, 0.5, 8), Teacher("c", start + noise, 0.5, 8)]
-    first, second = (task.fit(start, 0, CurrentData(), None, teachers).vector for _ in range(2))
+    first, second = (
+        task.train_locally(start, 0, CurrentData(), None, teachers).vector for _ in range(2)
+    )
     assert first.tobytes() == second.tobytes()
 
 
@@ -106,7 +108,7 @@ def test_networks_with_several_outputs_learn_from_each_others_answers(
     task = build((True, True), knowledge, spec, lambda _, make: make())
     start = task.initial_parameters()
     teachers = [Teacher("ct-02", start + np.float32(0.1), 1.0, 8)]
-    fitted = task.fit(start, 0, CurrentData(), None, teachers)
-    alone = task.fit(start, 0, CurrentData(), None)
+    fitted = task.train_locally(start, 0, CurrentData(), None, teachers)
+    alone = task.train_locally(start, 0, CurrentData(), None)
     assert fitted.steps == alone.steps
     assert fitted.vector.tobytes() != alone.vector.tobytes()

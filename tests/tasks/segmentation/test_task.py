@@ -61,9 +61,9 @@ def test_the_plan_knows_the_layout_of_the_network() -> None:
 
 def test_the_same_fit_gives_the_same_bytes_whatever_the_network_did_before() -> None:
     task = build()
-    first = task.fit(task.initial_parameters(), 3, CurrentData(), None)
-    task.fit(first.vector, 4, CurrentData(), first.optimizer_state)
-    again = task.fit(task.initial_parameters(), 3, CurrentData(), None)
+    first = task.train_locally(task.initial_parameters(), 3, CurrentData(), None)
+    task.train_locally(first.vector, 4, CurrentData(), first.optimizer_state)
+    again = task.train_locally(task.initial_parameters(), 3, CurrentData(), None)
     assert first.vector.tobytes() == again.vector.tobytes()
     assert first.loss == again.loss
     assert (first.steps, first.samples) == (2, 6)
@@ -71,9 +71,9 @@ def test_the_same_fit_gives_the_same_bytes_whatever_the_network_did_before() -> 
 
 def test_the_optimizer_remembers() -> None:
     task = build()
-    first = task.fit(task.initial_parameters(), 0, CurrentData(), None)
-    warm = task.fit(first.vector, 1, CurrentData(), first.optimizer_state)
-    cold = task.fit(first.vector, 1, CurrentData(), None)
+    first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
+    warm = task.train_locally(first.vector, 1, CurrentData(), first.optimizer_state)
+    cold = task.train_locally(first.vector, 1, CurrentData(), None)
     assert (warm.vector != cold.vector).any()
     assert warm.optimizer_state is not None
     assert set(warm.optimizer_state["step"]) == {4.0}
@@ -85,7 +85,7 @@ def test_the_optimizer_remembers() -> None:
 def test_every_transfer_policy_trains_what_it_says(transfer: Transfer) -> None:
     task = build(transfer)
     start, plan = task.initial_parameters(), transfer.plan(0, task.layout)
-    fitted = task.fit(start, 0, CurrentData(), None).vector
+    fitted = task.train_locally(start, 0, CurrentData(), None).vector
     trained = {name for phase in plan.phases for name in phase.trained}
     changed = task.layout.unflatten(fitted != start)  # type: ignore[arg-type]
     assert {name for name, part in changed.items() if part.any()} <= trained
@@ -97,7 +97,9 @@ def test_it_learns_and_draws_the_results(tmp_path: Path) -> None:
     task = build(recipe=replace(FAST, steps=40), preview=tmp_path / "ct-01-found.png")
     start = task.initial_parameters()
     before = task.score(start, "test", CurrentData(), 1)
-    after = task.score(task.fit(start, 0, CurrentData(), None).vector, "test", CurrentData(), 0)
+    after = task.score(
+        task.train_locally(start, 0, CurrentData(), None).vector, "test", CurrentData(), 0
+    )
     assert after["dice"] > 0.8 > 0.5 > before["dice"]
     with Image.open(tmp_path / "ct-01-found.png") as picture:
         assert np.asarray(picture).std() > 0
@@ -113,7 +115,7 @@ def test_in_three_dimensions_the_network_gives_logits_of_every_voxel() -> None:
 def test_without_volumes_there_is_one_clear_error() -> None:
     task = build(cohorts={**COHORTS, "train": make_spheres(0)})
     with pytest.raises(DataError, match="E304"):
-        task.fit(task.initial_parameters(), 0, CurrentData(), None)
+        task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
 
 
 def test_a_patch_has_as_many_sides_as_dimensions() -> None:

@@ -26,8 +26,8 @@ from p2pftl.learning.networks.custom_model import check_embeddings
 from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
 from p2pftl.learning.transfer import Full, Head
 from p2pftl.params import Vector
-from p2pftl.strategies.knowledge.policies import Discriminant, extend_layout
-from p2pftl.tasks.classification.discriminant import DiscriminantTask
+from p2pftl.strategies.knowledge.policies import LdaHead, extend_layout
+from p2pftl.tasks.classification.lda import LdaTask
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs
 
@@ -51,10 +51,10 @@ def points(
     return centres[labels] + rng.normal(size=(n, width)) @ mix, labels.astype(np.int64)
 
 
-def closed(policy: Discriminant = Discriminant()) -> DiscriminantTask:
+def closed(policy: LdaHead = LdaHead()) -> LdaTask:
     """Three classes, of which the blobs are two."""
     task = ClassificationTask("ct-01", MODEL, START, COHORTS, RECIPE, Full(), 1, 3)
-    return DiscriminantTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
+    return LdaTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
 
 
 # ---------------------------------------------------------------------- moments
@@ -159,7 +159,7 @@ def test_the_head_of_every_backbone_computes_the_discriminant(backbone: str) -> 
     model = Model(spec, 3, 1)
     start = model.to_vector()
     rng = np.random.default_rng(1)
-    width = Discriminant().extra_layout(spec, get_model_layout(spec, 3)).shapes[0][1]
+    width = LdaHead().extra_layout(spec, get_model_layout(spec, 3)).shapes[0][1]
     labels = np.arange(30) % 3
     known = compute_class_statistics(rng.normal(size=(30, width)) + labels[:, None], labels, 3, 1)
     with_head = set_head_from_statistics(start, known, model.layout, 0.5)
@@ -191,10 +191,8 @@ def test_while_nothing_is_known_the_model_keeps_its_head() -> None:
 # ---------------------------------------------------------------------- the task
 
 
-def fitted(
-    task: DiscriminantTask, vector: Vector | None = None, round: int = 0, **scene: bool
-) -> Vector:
-    return task.fit(
+def fitted(task: LdaTask, vector: Vector | None = None, round: int = 0, **scene: bool) -> Vector:
+    return task.train_locally(
         task.initial_parameters() if vector is None else vector, round, CurrentData(**scene), None
     ).vector
 
@@ -202,7 +200,9 @@ def fitted(
 def test_the_model_learns_as_it_would_without_and_its_moments_stand_behind() -> None:
     task = closed()
     model, known = task.split_vector(fitted(task))
-    assert model.tobytes() == task.task.fit(START, 0, CurrentData(), None).vector.tobytes()
+    assert (
+        model.tobytes() == task.task.train_locally(START, 0, CurrentData(), None).vector.tobytes()
+    )
     cohort = COHORTS["train"]
     assert np.array_equal(
         known,
@@ -211,7 +211,7 @@ def test_the_model_learns_as_it_would_without_and_its_moments_stand_behind() -> 
 
 
 def test_what_is_known_of_others_gives_way_by_as_much_as_is_renewed() -> None:
-    task = closed(Discriminant(renew=0.25))
+    task = closed(LdaHead(renew=0.25))
     before = np.concatenate((START, np.full(task.layout.size - len(START), 8.0, np.float32)))
     model, known = task.split_vector(fitted(task, before))
     own = compute_class_statistics(
@@ -221,7 +221,7 @@ def test_what_is_known_of_others_gives_way_by_as_much_as_is_renewed() -> None:
 
 
 def test_mirrored_images_are_told_of_too_and_add_up() -> None:
-    task, cohort = closed(Discriminant(mirror=True)), COHORTS["train"]
+    task, cohort = closed(LdaHead(mirror=True)), COHORTS["train"]
     model, known = task.split_vector(fitted(task))
     mirrored = Cohort(np.ascontiguousarray(cohort.pixels[:, :, ::-1]), cohort.labels, "grey")
     both = [
@@ -244,9 +244,9 @@ def test_what_is_scored_has_the_head_in_closed_form() -> None:
     assert task.workload(0, CurrentData()).samples == 2 * 24 + 8
     assert task.workload(0, CurrentData()).shared == (
         *MODEL.layout.names,
-        "discriminant.sum",
-        "discriminant.product",
-        "discriminant.count",
+        "lda.sum",
+        "lda.product",
+        "lda.count",
     )
 
 

@@ -1,20 +1,20 @@
 # Eight twins learn from each other, and none ever gets another's model: only sums of at least three, under pairwise masks.
-# One twin is away for a while and one crashes. Synthetic data. docs/masks.md says what masks protect, and what they do not.
+# One twin is away for a while and one crashes. Synthetic data. docs/secure-aggregation.md says what masks protect, and what they do not.
 # `p2pftl plan` shows the rank audit: this graph gives nothing away, that of `--variant sparse` does.
-name: masked
+name: secagg
 seed: 1
 rounds: 8
 
 topology: {use: complete, twins: 8}
 links: {latency: 0.1, loss: 0.02}
-masks: {k: 3}
+secure_aggregation: {k: 3}
 aggregator: weighted_mean
 pace: {use: synchronous, deadline: 3}
 
-data: {use: phantom, task: ggo, patients: 96, slices: 3, size: 128, split: {use: dirichlet, alpha: 2.0}, test: 0.3}
+data: {use: synthetic_ct, task: ggo, patients: 96, slices: 3, size: 128, split: {use: dirichlet, alpha: 2.0}, test: 0.3}
 model: {backbone: compact}
 # Adam: with SGD (lr 0.1) the twins stay near guessing with some seeds
-fit: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
+training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 evaluate: {every: 2}
 
 incidents:
@@ -22,5 +22,5 @@ incidents:
   - {kind: crash, twin: ct-02, at: 17, revive_after: 2}
 
 variants:
-  plain: {masks: null}
+  plain: {secure_aggregation: null}
   sparse: {topology: {use: exponential, twins: 8}}

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.class_statistics import compute_class_statistics, count_classes
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState, Teacher
 from p2pftl.params import Vector
-from p2pftl.strategies.knowledge.policies import Discriminant, StatisticsHead
+from p2pftl.strategies.knowledge.policies import LdaHead, StatisticsHead
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
 
 P = TypeVar("P", bound=StatisticsHead)
@@ -49,30 +49,30 @@ class StatisticsTask(ExtendedParametersTask[P]):
 
 
 @dataclass(frozen=True)
-class DiscriminantTask(StatisticsTask[Discriminant]):
+class LdaTask(StatisticsTask[LdaHead]):
     """Trains with an ordinary head, and renews the statistics after each fit."""
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Train the model with an ordinary head, then mix the twin's statistics into the merged.
 
         `teachers` are ignored. While a twin adapts to a changed scanner, its statistics stay as
         they are.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
-        fit = self.fit_model_only(vector, round, data, optimizer_state)
+        training = self.train_model_only(vector, round, data, optimizer_state)
         if data.adapt:
-            return fit
+            return training
         cohort = self.task.cohort("train", data)
-        model_vector, merged = self.split_vector(fit.vector)
+        model_vector, merged = self.split_vector(training.vector)
         cohorts = [cohort]
         if self.policy.mirror:
             cohorts.append(replace(cohort, pixels=cohort.pixels[..., ::-1]))
@@ -81,4 +81,4 @@ class DiscriminantTask(StatisticsTask[Discriminant]):
         )
         renew = self.policy.renew if merged.any() else 1.0
         merged = ((1 - renew) * merged + renew * statistics).astype(np.float32)
-        return replace(fit, vector=np.concatenate((model_vector, merged)))
+        return replace(training, vector=np.concatenate((model_vector, merged)))

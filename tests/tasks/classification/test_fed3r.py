@@ -13,12 +13,12 @@ from p2pftl.learning.distillation.class_statistics import (
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.transfer import Full
-from p2pftl.strategies.knowledge.policies import ClosedForm, extend_layout
-from p2pftl.tasks.classification.closed_form import ClosedFormTask
+from p2pftl.strategies.knowledge.policies import Fed3R, extend_layout
+from p2pftl.tasks.classification.fed3r import Fed3RTask
 from p2pftl.tasks.classification.task import ClassificationTask
-from tests.tasks.classification.test_discriminant import COHORTS, MODEL, RECIPE, SPEC, START, points
+from tests.tasks.classification.test_lda import COHORTS, MODEL, RECIPE, SPEC, START, points
 
-STATISTICS = ("discriminant.sum", "discriminant.product", "discriminant.count")
+STATISTICS = ("lda.sum", "lda.product", "lda.count")
 NOW = CurrentData()
 
 
@@ -35,17 +35,17 @@ def test_summed_moments_give_the_ridge_regression_of_all_images() -> None:
     np.testing.assert_allclose(outputs, centred @ expected + targets.mean(0), atol=1e-4)
 
 
-def closed(policy: ClosedForm) -> ClosedFormTask:
+def closed(policy: Fed3R) -> Fed3RTask:
     task = ClassificationTask("ct-01", MODEL, START, COHORTS, RECIPE, Full(), 1, 3)
-    return ClosedFormTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
+    return Fed3RTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
 
 
-@pytest.mark.parametrize("solver", ["ridge", "discriminant"])
+@pytest.mark.parametrize("solver", ["ridge", "lda"])
 def test_the_first_round_computes_a_head_and_the_next_one_trains_it(solver: str) -> None:
-    task = closed(ClosedForm(solver))  # type: ignore[arg-type]
+    task = closed(Fed3R(solver))  # type: ignore[arg-type]
     assert task.workload(0, NOW).shared == STATISTICS
     assert task.workload(0, NOW).samples == 8  # a forward pass is a third of a step
-    first = task.fit(task.initial_parameters(), 0, NOW, None)
+    first = task.train_locally(task.initial_parameters(), 0, NOW, None)
     model, statistics = task.split_vector(first.vector)
     assert model.tobytes() == START.tobytes()
     cohort = COHORTS["train"]
@@ -56,14 +56,14 @@ def test_the_first_round_computes_a_head_and_the_next_one_trains_it(solver: str)
 
     assert task.workload(1, NOW).shared == MODEL.layout.names
     assert task.workload(1, NOW).samples == 48
-    trained, left = task.split_vector(task.fit(first.vector, 1, NOW, None).vector)
+    trained, left = task.split_vector(task.train_locally(first.vector, 1, NOW, None).vector)
     with_head = task.policy.set_head(START, own, MODEL.layout)
-    assert trained.tobytes() == task.task.fit(with_head, 1, NOW, None).vector.tobytes()
+    assert trained.tobytes() == task.task.train_locally(with_head, 1, NOW, None).vector.tobytes()
     assert not left.any()
 
 
 def test_merged_statistics_stay_while_gossip_carries_them_on() -> None:
-    task = closed(ClosedForm(rounds=3))
-    merged = task.fit(task.initial_parameters(), 0, NOW, None).vector
+    task = closed(Fed3R(rounds=3))
+    merged = task.train_locally(task.initial_parameters(), 0, NOW, None).vector
     merged[len(START) :] *= 2
-    assert task.fit(merged, 1, NOW, None).vector.tobytes() == merged.tobytes()
+    assert task.train_locally(merged, 1, NOW, None).vector.tobytes() == merged.tobytes()

@@ -14,10 +14,10 @@ import pytest
 
 from p2pftl import events
 from p2pftl.learning.config import CLASSIFICATION_METRICS
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState, Teacher
 from p2pftl.params import Vector
 from p2pftl.protocol.settings import CloudSettings
-from p2pftl.results.exchange_gains import TransferLedger
+from p2pftl.results.exchange_gains import ExchangeGains
 from p2pftl.rng import make_generator
 from p2pftl.strategies.aggregators import AgeWeighted, PushSum, WeightedMean
 from p2pftl.strategies.gates import GainGate, MeasuringGate
@@ -50,9 +50,11 @@ class Aim(Pull):
 
     def fit(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         moved = (vector + self.rate * (self.goal - vector)).astype(np.float32)
-        return FitResult(moved, float(np.square(self.goal - moved).mean()), self.samples, 1, 1.0)
+        return LocalTrainingResult(
+            moved, float(np.square(self.goal - moved).mean()), self.samples, 1, 1.0
+        )
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         loss = float(np.square(self.goal - vector).mean())
@@ -70,7 +72,7 @@ class Taught(Aim):
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         return replace(super().fit(vector, round, data, optimizer_state), loss=float(len(teachers)))
 
 
@@ -133,7 +135,7 @@ def entries(outcome: Outcome) -> list[tuple[str, int, Mapping[str, Any]]]:
     return [
         (event.twin, event.round, entry)
         for event in outcome.of(events.ExchangeMeasured)
-        for entry in event.ledger
+        for entry in event.decisions
     ]
 
 
@@ -167,23 +169,23 @@ def test_the_weights_of_a_ledger_are_those_of_the_merge(
         pytest.skip("push-sum refuses nothing")
     outcome = play(made, tmp_path)
     merged = {(event.twin, event.round, event.t): event for event in outcome.of(events.Merged)}
-    heard = {(event.sender, event.twin) for event in outcome.of(events.FrameHeard)}
+    heard = {(event.sender, event.twin) for event in outcome.of(events.MessageReceived)}
     told = outcome.of(events.ExchangeMeasured)
     for event in told:
         merge = merged.pop((event.twin, event.round, event.t))
         by_cloud = merge.weights.keys() == {CLOUD}
-        given = {entry["sender"]: entry["weight"] for entry in event.ledger if entry["accepted"]}
+        given = {entry["sender"]: entry["weight"] for entry in event.decisions if entry["accepted"]}
         assert {
             name: weight for name, weight in given.items() if name == CLOUD or not by_cloud
         } == merge.weights
         assert all(
             entry["weight"] == 0.0
-            for entry in event.ledger
+            for entry in event.decisions
             if not entry["accepted"] or (by_cloud and entry["sender"] != CLOUD)
         )
-        assert all((entry["sender"], event.twin) in heard for entry in event.ledger)
-        assert not {entry["sender"] for entry in event.ledger} & set(merge.missing)
-        assert all(entry["accepted"] == (not entry["reason"]) for entry in event.ledger)
+        assert all((entry["sender"], event.twin) in heard for entry in event.decisions)
+        assert not {entry["sender"] for entry in event.decisions} & set(merge.missing)
+        assert all(entry["accepted"] == (not entry["reason"]) for entry in event.decisions)
     assert not any(event.weights for event in merged.values()), (
         "every merge of anything is in the ledger"
     )
@@ -220,7 +222,7 @@ def test_a_gain_is_what_the_loss_falls_by_if_that_update_alone_is_merged(tmp_pat
 
         assert event.before == loss(own)
         assert event.after == loss(outcome.vectors[event.twin])
-        for entry in event.ledger:
+        for entry in event.decisions:
             alone = WeightedMean().merge(made(event.twin).shared_model.__class__(own), [])[0]  # type: ignore[attr-defined]
             moved = own + np.float32(1 / 3) * (fitted[entry["sender"]] - alone.vector)
             assert entry["gain"] == pytest.approx(loss(own) - loss(moved), abs=1e-5)
@@ -245,7 +247,7 @@ def test_a_gate_keeps_a_neighbour_with_swapped_labels_out_and_the_honest_profit(
         sum(entry["accepted"] for twin, entry in late if BAD not in (twin, entry["sender"]))
         > len(late) / 3
     )
-    watched = TransferLedger()
+    watched = ExchangeGains()
     for event in play(run(MeasuringGate(), rounds=12), tmp_path / "watch").of(
         events.ExchangeMeasured
     ):
@@ -267,11 +269,13 @@ def test_a_wide_tolerance_lets_everything_in(tmp_path: Path) -> None:
 def test_nobody_is_taught_by_whom_it_refused(tmp_path: Path) -> None:
     outcome = play(run(GainGate(), task=Taught, knowledge=Lessons()), tmp_path)
     let_in = {
-        (event.twin, event.round): sum(entry["accepted"] for entry in event.ledger)
+        (event.twin, event.round): sum(entry["accepted"] for entry in event.decisions)
         for event in outcome.of(events.ExchangeMeasured)
     }
     taught = {
-        (event.twin, event.round): event.loss for event in outcome.of(events.Fitted) if event.round
+        (event.twin, event.round): event.loss
+        for event in outcome.of(events.TrainingFinished)
+        if event.round
     }
     assert taught == {
         (twin, round + 1): count for (twin, round), count in let_in.items() if round < 5
@@ -305,7 +309,10 @@ def test_what_a_gate_measures_takes_a_third_of_a_training_samples_time_and_watch
         play(clinic(GainGate(100.0)), tmp_path / "b"),
     )
     starts = [
-        {(event.twin, event.round): event.until - event.t for event in out.of(events.FitStarted)}
+        {
+            (event.twin, event.round): event.until - event.t
+            for event in out.of(events.TrainingStarted)
+        }
         for out in (free, gated)
     ]
     own_and_two = 3 * 9 / 3 * 0.05

@@ -1,17 +1,17 @@
 # What masks cost under dropouts: the gossip of faults.yaml, with and without masks. Synthetic data.
-# p2pftl compare scenarios/seeds/000-scanner-twins/masks.yaml; docs/masks.md says what came of it.
-name: masks
+# p2pftl compare scenarios/seeds/000-scanner-twins/secure-aggregation.yaml; docs/secure-aggregation.md says what came of it.
+name: secagg
 seed: 1
 seeds: [1, 2, 3, 4, 5]
 rounds: 12
 source: {scenario: source.yaml}
 topology: {use: exponential, twins: 8}
-links: {latency: 0.1, bandwidth: 2.0e6, loss: 0.1, timeout: 0}   # 10 % of the frames are lost for good
+links: {latency: 0.1, bandwidth: 2.0e6, loss: 0.1, timeout: 0}   # 10 % of the messages are lost for good
 incidents: [{kind: absences, share: 0.3, length: 6, until: 600}]   # 30 % of the twins are off; every 6 s others
 aggregator: weighted_mean
-data: {use: phantom, task: opacity_type, patients: 300, slices: 2, split: {use: dirichlet, alpha: 0.3, min_patients: 10}, test: 0.3, left_out_sites: [ct-09]}
+data: {use: synthetic_ct, task: opacity_type, patients: 300, slices: 2, split: {use: dirichlet, alpha: 0.3, min_patients: 10}, test: 0.3, left_out_sites: [ct-09]}
 model: {backbone: compact}
-fit: {lr: 0.3, decay: 0.9, batch: 8, steps: 8, loss: balanced, own_prior: true, seconds_per_sample: 0.02}   # the rate that fair.yaml finds for both
+training: {lr: 0.3, decay: 0.9, batch: 8, steps: 8, loss: balanced, own_prior: true, seconds_per_sample: 0.02}   # the rate that fair.yaml finds for both
 transfer: head
 pace: {use: synchronous, deadline: 5}
 evaluate: {every: 12}
@@ -29,7 +29,7 @@ twins:
   ct-09: {vendor: PHILIPS, kernel: soft, dose: 0.7, slice_mm: 3}   # has no twin
 
 variants:                       # base is without masks
-  masked: {masks: {k: 3}}
+  masked: {secure_aggregation: {k: 3}}
   local: {partners: none}
   no-faults: &calm {incidents: [], links: {loss: 0}}
-  no-faults-masked: {<<: *calm, masks: {k: 3}}
+  no-faults-masked: {<<: *calm, secure_aggregation: {k: 3}}

@@ -7,37 +7,37 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.learning.interfaces import CurrentData, FitResult, OptimizerState, Teacher
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState, Teacher
 from p2pftl.params import Vector
-from p2pftl.strategies.knowledge.policies import ClosedForm
-from p2pftl.tasks.classification.discriminant import StatisticsTask
+from p2pftl.strategies.knowledge.policies import Fed3R
+from p2pftl.tasks.classification.lda import StatisticsTask
 
 
 @dataclass(frozen=True)
-class ClosedFormTask(StatisticsTask[ClosedForm]):
+class Fed3RTask(StatisticsTask[Fed3R]):
     """The statistics become 0 once the head that follows from them is part of the model."""
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
         data: CurrentData,
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
-    ) -> FitResult:
+    ) -> LocalTrainingResult:
         """Compute the statistics, or train the model once `policy.rounds` are over.
 
         Raises:
-            FitDiverged: E340
+            TrainingDiverged: E340
         """
         model, statistics = self.split_vector(vector)
         if round >= self.policy.rounds or data.adapt:
             model = self.policy.set_head(model, statistics, self.task.layout)
             start = np.concatenate((model, np.zeros_like(statistics)))
-            return self.fit_model_only(start, round, data, optimizer_state)
+            return self.train_model_only(start, round, data, optimizer_state)
         if not statistics.any():
             images = self.task.cohort("train", data)
             statistics = self.compute_own_statistics(model, images, round, data)
         vector = np.concatenate((model, statistics))
         loss = float(self.score(vector, "train", data, round)["loss"])
-        return FitResult(vector, loss, samples=0, steps=0, trained_fraction=0.0)
+        return LocalTrainingResult(vector, loss, samples=0, steps=0, trained_fraction=0.0)

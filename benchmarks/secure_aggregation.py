@@ -1,6 +1,6 @@
 """Pairwise masks (goal 18): exactness, processor time, bytes, correlation, and the rank audit.
 
-python -m benchmarks.masks [--seeds 5] [--parameters 724000] [--rounds 20]
+python -m benchmarks.secure_aggregation [--seeds 5] [--parameters 724000] [--rounds 20]
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
-from p2pftl.events import FrameSent
+from p2pftl.events import MessageSent
 from p2pftl.params import ParameterLayout
 from p2pftl.protocol.secure_aggregation.pairwise import (
-    Masks,
+    SecureAggregation,
     View,
     ViewMember,
     decode_sum,
     encode_fixed_point,
-    mask_values,
+    pad_values,
 )
 from p2pftl.protocol.security.keys import KeyStore
 from p2pftl.scenario.rank_audit import audit_topology
@@ -44,7 +44,7 @@ def measure_sum(seed: int, parameters: int) -> dict[str, float]:
     members = tuple(ViewMember(name, draw.bytes(16), weight) for name in names)
     view = View("receiver", 0, ((0, parameters),), members)
     started = time.process_time()
-    sent = [mask_values(x, view, keys.get_keys(n)) for n, x in zip(names, models, strict=True)]
+    sent = [pad_values(x, view, keys.get_keys(n)) for n, x in zip(names, models, strict=True)]
     masked_at = time.process_time()
     total = sum(sent[1:], sent[0])
     decoded = decode_sum(total)
@@ -69,11 +69,14 @@ def measure_round(seed: int, parameters: int) -> dict[str, float]:
     run = toy(Complete(twins=MEMBERS + 1).build(seed), rounds=1, seed=seed)
     run = replace(run, task=partial(Pull, layout=layout))
     results = []
-    for masks in (None, Masks()):
+    for secure_aggregation in (None, SecureAggregation()):
         started = time.process_time()
         with TemporaryDirectory() as folder:
-            outcome = play(replace(run, terms=replace(run.terms, masks=masks)), Path(folder))
-        sent = sum(event.bytes for event in outcome.of(FrameSent))
+            outcome = play(
+                replace(run, terms=replace(run.terms, secure_aggregation=secure_aggregation)),
+                Path(folder),
+            )
+        sent = sum(event.bytes for event in outcome.of(MessageSent))
         results.append((time.process_time() - started, sent, np.array([*outcome.vectors.values()])))
     (plain_time, plain_bytes, plain), (masked_time, masked_bytes, masked) = results
     return {
@@ -84,7 +87,9 @@ def measure_round(seed: int, parameters: int) -> dict[str, float]:
 
 
 def list_audit_rows(seeds: Sequence[int], rounds: int) -> Iterator[str]:
-    """Yield the table of docs/masks.md: each shipped topology, with the range over the seeds."""
+    """Yield the table of docs/secure-aggregation.md: each shipped topology, with the range over the
+    seeds.
+    """
     yield "| topology | least degree | exposed without masks | with masks | first in round |"
     yield "|---|---|---|---|---|"
     for file in sorted((ROOT / "topologies").glob("*.yaml")):
