@@ -74,24 +74,6 @@ def make_validation_error(
     )
 
 
-# Old key -> its new names; which one applies depends on the section.
-RENAMED_KEYS = {
-    "answers": ("save_predictions",),
-    "beside": ("share_model",),
-    "bound": ("max_staleness",),
-    "drop": ("alarm_drop",),
-    "features": ("feature_cache",),
-    "least": ("min_patients", "min_images_per_class"),
-    "most": ("max_patients",),
-    "only": ("keep_classes",),
-    "opposed": ("permuted_labels",),
-    "regain": ("recovery_tolerance",),
-    "together": ("batch_heads",),
-}
-# Old section -> name of the task that it is now.
-_SECTIONS_OF_TASKS = {"detector": "detection", "masked": "masked_images", "universal": "universal"}
-
-
 class Form(BaseModel):
     """Base class of all forms; refuses unknown keys."""
 
@@ -142,10 +124,7 @@ def fill_form(cls: type, value: Mapping[str, Any], folder: Path | None, **option
     allowed = list_form_keys(cls, **options)
     for key in value:
         if key not in allowed:
-            renamed = next((new for new in RENAMED_KEYS.get(key, ()) if new in allowed), None)
-            fix = f"its name is now {renamed}" if renamed else suggest_name(key, allowed)
-            if key in _SECTIONS_OF_TASKS and "task" in allowed:
-                fix = f"write task: {{use: {_SECTIONS_OF_TASKS[key]}, ...}}"
+            fix = suggest_name(key, allowed)
             raise make_validation_error(codes.UNKNOWN_KEY, "unknown key", fix, at=(key,), key=True)
     checked = build_form(cls, **options).model_validate_json(
         json.dumps(value), strict=True, context={"folder": folder}
