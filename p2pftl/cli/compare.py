@@ -116,7 +116,16 @@ Variants = Annotated[
     str | None,
     typer.Option(
         metavar="NAMES",
-        help="Run only these variants: fedavg,head. The scenario as it is is called base.",
+        help="Run only these variants of the file. The unchanged scenario has its method's name.",
+        show_default=False,
+    ),
+]
+Methods = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAMES",
+        help="Run these methods instead of the file's variants: gossip,fedavg,local,pooled. Also"
+        " fedprox, scaffold, clustered and others.",
         show_default=False,
     ),
 ]
@@ -129,6 +138,7 @@ Quiet = Annotated[bool, typer.Option("--quiet", "-q", help="Print the result onl
 
 def compare(
     file: File,
+    methods: Methods = None,
     settings: Settings = None,
     variants: Variants = None,
     seeds: Seeds = None,
@@ -167,6 +177,7 @@ def compare(
             reference=reference,
             unit=unit.value,
             variants=variants,
+            methods=methods,
         )
     )
 

@@ -141,6 +141,14 @@ Variant = Annotated[
     str | None,
     typer.Option(metavar="NAME", help="Use this variant of the scenario.", show_default=False),
 ]
+Method = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="Replace the scenario's method: gossip, fedavg, local, pooled and others.",
+        show_default=False,
+    ),
+]
 Seed = Annotated[int | None, typer.Option(min=0, help="Change the seed.", show_default=False)]
 
 
@@ -155,6 +163,7 @@ def run(
         ),
     ],
     settings: Settings = None,
+    method: Method = None,
     variant: Variant = None,
     seed: Seed = None,
     out: Annotated[
@@ -217,7 +226,7 @@ def run(
     else:
         resume = False
     with start_prefork_process(fast_start):
-        scenario = _load_scenario(file, settings, variant, seed, twins_per_actor)
+        scenario = _load_scenario(file, settings, method, variant, seed, twins_per_actor)
         from p2pftl.runner import run as runner
 
         if workers is not None:
@@ -247,12 +256,16 @@ def run(
 
 @app.command()
 def validate(
-    file: ScenarioFile, settings: Settings = None, variant: Variant = None, seed: Seed = None
+    file: ScenarioFile,
+    settings: Settings = None,
+    method: Method = None,
+    variant: Variant = None,
+    seed: Seed = None,
 ) -> int:
     """Check a scenario without running it."""
     from p2pftl.scenario.checks.robustness import describe_robustness
 
-    scenario = _load_scenario(file, settings, variant, seed)
+    scenario = _load_scenario(file, settings, method, variant, seed)
     graph = scenario.topology.build(scenario.seed)
     size = f"{format_count(len(graph.names), 'twin')}, {format_count(scenario.rounds, 'round')}"
     text = f"{scenario.name}, {size}, seed {scenario.seed}"
@@ -269,10 +282,14 @@ def validate(
 
 @app.command()
 def plan(
-    file: ScenarioFile, settings: Settings = None, variant: Variant = None, seed: Seed = None
+    file: ScenarioFile,
+    settings: Settings = None,
+    method: Method = None,
+    variant: Variant = None,
+    seed: Seed = None,
 ) -> int:
     """Show the plan of a scenario: graph, data, bytes, virtual time, incidents."""
-    scenario = _load_scenario(file, settings, variant, seed)
+    scenario = _load_scenario(file, settings, method, variant, seed)
     _print_policy_files(scenario)
     from p2pftl.runner import run as runner
 
@@ -416,18 +433,24 @@ def main() -> None:
 def _load_scenario(
     file: Path,
     settings: list[str] | None,
+    method: str | None,
     variant: str | None,
     seed: int | None,
     twins_per_actor: str | None = None,
 ) -> Scenario:
     from p2pftl.scenario.load import load_scenario
+    from p2pftl.scenario.methods import describe_overridden_method
+    from p2pftl.scenario.serialize import dump_method
 
     changes = [*(settings or ())]
     if seed is not None:
         changes.append(f"seed={seed}")
     if twins_per_actor is not None:
         changes.append(f"twins_per_actor={twins_per_actor}")
-    return load_scenario(file, changes, variant=variant)
+    scenario = load_scenario(file, changes, variant=variant, method=method)
+    if warning := describe_overridden_method(dump_method(scenario)):
+        print_text(f"warning {warning}")
+    return scenario
 
 
 def _is_unused(folder: Path) -> bool:

@@ -1,83 +1,58 @@
-"""Bounds of a comparison: twins that learn alone (lower), and one twin with all studies (upper)."""
+"""Bounds of a comparison: the local-only baseline (lower) and pooled training (upper)."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import MISSING, fields, replace
-from typing import Any
+from dataclasses import replace
+from pathlib import Path
 
 from p2pftl import codes
-from p2pftl.compare.run_matrix import MAX_NAME_LENGTH, Bound, Variant
+from p2pftl.compare.run_matrix import Bound, Variant
 from p2pftl.errors import UsageError
 from p2pftl.learning.batching import samples_seen
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.methods import METHODS, identify_method
+from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, compile_plan
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.partners import NoPartners
-from p2pftl.world.topology import CLOUD
+from p2pftl.scenario.serialize import dump_method, dump_scenario
 
 LOCAL_VARIANT, POOLED_VARIANT = "local", "pooled"
-EXCHANGE_KEYS = ("aggregator", "codec", "pace", "mixing")
-DEVICE_KEYS = ("device", "arrivals")
+BOUNDS: dict[str, Bound] = {LOCAL_VARIANT: "lower", POOLED_VARIANT: "upper"}
 
 
-def add_bounds(rows: Sequence[Variant]) -> list[Variant]:
+def add_bounds(rows: Sequence[Variant], file: Path) -> list[Variant]:
     """Mark the variants `local` and `pooled` as bounds, and add those that are missing.
 
-    A missing bound is made from the scenario of the first variant.
+    A missing bound is the scenario of the first variant with that method.
+
+    Args:
+        rows: the variants
+        file: their scenario file, beside which the user's Python files lie
 
     Raises:
-        UsageError: E617 if a variant called `local` or `pooled` is not such a bound
+        UsageError: E617 if a variant called `local` or `pooled` is another method
     """
-    known = {row.name: row.scenario for row in rows}
-    if LOCAL_VARIANT in known and not _is_local(known[LOCAL_VARIANT]):
-        raise _make_name_error(LOCAL_VARIANT, "without partners and cloud")
-    if POOLED_VARIANT in known and not known[POOLED_VARIANT].pooled:
-        raise _make_name_error(POOLED_VARIANT, "with pooled: true")
-    bounds: dict[str, Bound] = {LOCAL_VARIANT: "lower", POOLED_VARIANT: "upper"}
-    variants = [replace(row, bound=bounds.get(row.name, "")) for row in rows]
-    first = rows[0].scenario
-    if LOCAL_VARIANT not in known:
-        description = "no exchange: the lower bound"
-        variants.append(Variant(LOCAL_VARIANT, make_local_bound(first), description, "lower"))
-    if POOLED_VARIANT not in known:
-        description = "all studies in one place: the upper bound"
-        variants.append(
-            Variant(
-                POOLED_VARIANT, make_pooled_bound(first), description, "upper", match_budget=True
+    variants = []
+    for row in rows:
+        if row.name in BOUNDS and identify_method(dump_method(row.scenario)) != row.name:
+            raise UsageError(
+                codes.UNFAIR_BOUND,
+                f"with --bounds, the variant {row.name} must have method: {row.name}",
+                fix="give the variant another name",
             )
-        )
+        variants.append(replace(row, bound=BOUNDS.get(row.name, "")))
+    first = parse_yaml(dump_scenario(rows[0].scenario), str(file), fixed_place="--bounds")
+    for name in BOUNDS:
+        if all(row.name != name for row in rows):
+            scenario = load_scenario(file, document=first, method=name)
+            variants.append(mark_bound(Variant(name, scenario, METHODS[name].summary)))
     return variants
 
 
-def make_local_bound(scenario: Scenario) -> Scenario:
-    """Return the scenario without any exchange.
-
-    Incidents remain, except those of the cloud.
-    """
-    incidents = tuple(incident for incident in scenario.incidents if not _concerns_cloud(incident))
-    changes: dict[str, Any] = {
-        **_read_default_values(EXCHANGE_KEYS),
-        "partners": NoPartners(),
-        "cloud": None,
-        "incidents": incidents,
-    }
-    return _append_variant_name(replace(scenario, **changes), LOCAL_VARIANT)
-
-
-def make_pooled_bound(scenario: Scenario) -> Scenario:
-    """Return the scenario with one twin that has all studies, and without incidents.
-
-    With `training.epochs` it sees as many images as all twins together; `training.steps` must be
-    set by match_training_budget().
-    """
-    changes: dict[str, Any] = {
-        **_read_default_values(EXCHANGE_KEYS + DEVICE_KEYS),
-        "partners": NoPartners(),
-        "cloud": None,
-        "incidents": (),
-        "pooled": True,
-    }
-    return _append_variant_name(replace(scenario, **changes), POOLED_VARIANT)
+def mark_bound(row: Variant) -> Variant:
+    """Mark a method as a bound if it is one; `pooled` gets the training budget of all twins."""
+    return replace(row, bound=BOUNDS.get(row.name, ""), match_budget=row.name == POOLED_VARIANT)
 
 
 def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
@@ -116,33 +91,3 @@ def apply_seed(row: Variant, seed: int) -> Scenario:
     if not row.match_budget or scenario.training.steps is None:
         return scenario
     return match_training_budget(scenario, compile_plan(replace(scenario, pooled=False)))
-
-
-def _is_local(scenario: Scenario) -> bool:
-    return isinstance(scenario.partners, NoPartners) and scenario.cloud is None
-
-
-def _make_name_error(name: str, requirement: str) -> UsageError:
-    return UsageError(
-        codes.UNFAIR_BOUND,
-        f"with --bounds, the variant {name} must be one {requirement}",
-        fix="give the variant another name",
-    )
-
-
-def _concerns_cloud(incident: Any) -> bool:
-    link = getattr(incident, "link", None) or ()
-    return getattr(incident, "twin", None) == CLOUD or CLOUD in link
-
-
-def _read_default_values(keys: Sequence[str]) -> dict[str, Any]:
-    """Return the default values of scenario keys."""
-    known = {item.name: item for item in fields(Scenario) if item.name in keys}
-    return {
-        name: item.default if item.default_factory is MISSING else item.default_factory()
-        for name, item in known.items()
-    }
-
-
-def _append_variant_name(scenario: Scenario, name: str) -> Scenario:
-    return replace(scenario, name=f"{scenario.name}-{name}"[:MAX_NAME_LENGTH])

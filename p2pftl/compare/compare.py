@@ -22,7 +22,7 @@ from p2pftl.compare.analysis.run_results import (
     collect_run_result,
 )
 from p2pftl.compare.analysis.table import UNEQUAL_CONDITIONS, ComparisonResults, parse_target
-from p2pftl.compare.bounds import LOCAL_VARIANT, POOLED_VARIANT, add_bounds, apply_seed
+from p2pftl.compare.bounds import add_bounds, apply_seed, mark_bound
 from p2pftl.compare.fairness_checks import check_fairness
 from p2pftl.compare.output import (
     figures,
@@ -41,6 +41,7 @@ from p2pftl.compare.run_matrix import (
     expand_grid,
     list_source_cells,
     load_first_point,
+    load_methods,
     load_variants,
     select_variants,
 )
@@ -57,6 +58,7 @@ from p2pftl.results import record
 from p2pftl.results.formatting import format_count, format_difference, format_metric
 from p2pftl.runner.run_folder import check_outside_scenario
 from p2pftl.runner.signals import InterruptHandler
+from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.schema import TuningSection
 from p2pftl.terminal_text import print_text
 
@@ -98,6 +100,7 @@ class ComparisonOptions:
         reference: variant that losses are measured against
         unit: "seeds", or "twins" to test differences over the twins as well
         variants: names of the variants to run, separated by commas; all if not given
+        methods: names of methods to run instead of the variants, separated by commas
     """
 
     file: Path
@@ -116,6 +119,7 @@ class ComparisonOptions:
     reference: str | None = None
     unit: str = "seeds"
     variants: str | None = None
+    methods: str | None = None
 
     @property
     def kind(self) -> str:
@@ -131,25 +135,16 @@ def run_comparison(options: ComparisonOptions) -> int:
     Raises:
         P2pftlError: if the scenario or an option is invalid; nothing has run then
     """
-    tuning = load_first_point(options.file, options.settings, options.axes).tune
-    if options.axes:
-        rows = expand_grid(options.file, options.settings, options.axes)
-    else:
-        rows = load_variants(options.file, options.settings)
-        names = [*(row.name for row in rows), LOCAL_VARIANT, POOLED_VARIANT]
-        for name in tuning.variants if tuning else ():
-            _require_known_name(name, "tune.variants", names)
-        if options.variants is not None:
-            rows = select_variants(rows, options.variants)
-    if options.bounds:
-        rows = add_bounds(rows)
+    scenario = load_first_point(options.file, options.settings, options.axes)
+    tuning = scenario.tune
+    rows = _load_rows(options, tuning)
     metric, target = parse_target(options.target, rows[0].scenario.measured)
     baseline = _choose_baseline(rows, options.baseline)
     selected_twins = _select_twins(options, rows)
     if options.reference is not None:
         _require_known_name(options.reference, "--reference", [row.name for row in rows])
     seeds = choose_seeds(options.file, options.settings, options.seeds, options.axes)
-    name = rows[0].scenario.name.removesuffix(f"-{rows[0].name}")
+    name = scenario.name
     out = options.out or Path("runs") / f"{name}-{'sweep' if options.axes else 'compare'}"
     with _lock_comparison_folder(out, options) as lock, InterruptHandler() as interrupts:
         comparison = _Comparison(options, rows, baseline, out, lock, interrupts)
@@ -193,6 +188,25 @@ def run_comparison(options: ComparisonOptions) -> int:
         for line in _write_result_files(results, info, out):
             print_text(line)
         return comparison.get_exit_code(runs)
+
+
+def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list[Variant]:
+    """Return what is compared: points of a grid, methods, or the variants of the file."""
+    if options.methods is not None and options.variants is not None:
+        problem = "--methods and --variants are both given"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="keep one of them")
+    if options.axes:
+        rows = expand_grid(options.file, options.settings, options.axes)
+    elif options.methods is not None:
+        rows = list(map(mark_bound, load_methods(options.file, options.settings, options.methods)))
+    else:
+        rows = load_variants(options.file, options.settings)
+        names = [*(row.name for row in rows), *METHODS]
+        for name in tuning.variants if tuning else ():
+            _require_known_name(name, "tune.variants", names)
+        if options.variants is not None:
+            rows = select_variants(rows, options.variants)
+    return add_bounds(rows, options.file) if options.bounds else rows
 
 
 @dataclass
@@ -290,12 +304,8 @@ class _Comparison:
     def _plan_cells(self, seeds: Sequence[int]) -> None:
         """Build all runs and compare their conditions with those of the baseline."""
         self.all_cells = build_cells(self.rows, seeds, self.out, apply_seed)
-        bounds = {}
-        if self.options.bounds:
-            method = next((row.name for row in self.rows if not row.bound), self.baseline)
-            bounds = {
-                row.name: method for row in self.rows if row.match_budget or row.bound == "lower"
-            }
+        method = next((row.name for row in self.rows if not row.bound), self.baseline)
+        bounds = {row.name: method for row in self.rows if row.match_budget or row.bound == "lower"}
         self.fairness_notes = check_fairness(self.all_cells, self.baseline, bounds)
         for row in self.rows:
             if row.match_budget:
@@ -303,6 +313,7 @@ class _Comparison:
                     "one twin has all studies and sees as many images as all twins together; it"
                     " has no site, so its own patients are those of all sites"
                 ]
+            self.fairness_notes[row.name] += row.caveats
             if self.trials and not any(
                 item.chosen and item.trial.name == row.name for item in self.trials
             ):
@@ -404,8 +415,8 @@ def _choose_baseline(rows: Sequence[Variant], requested: str | None) -> str:
     if len(rows) < 2:
         raise UsageError(
             codes.INVALID_OPTIONS,
-            "there is nothing to compare: the scenario has no variants",
-            fix="add variants, or --bounds",
+            f"there is nothing to compare with {names[0]}",
+            fix="name several methods, such as --methods gossip,fedavg,local,pooled",
         )
     return requested or names[0]
 
@@ -417,7 +428,7 @@ def _format_command(options: ComparisonOptions, out: Path) -> str:
     words += [f"--set {setting}" for setting in options.settings]
     words += [
         f"--{key} {value}"
-        for key in ("variants", "seeds", "baseline", "target", "twins", "reference")
+        for key in ("methods", "variants", "seeds", "baseline", "target", "twins", "reference")
         if (value := getattr(options, key)) is not None
     ]
     if options.excluded_twins is not None:
@@ -516,7 +527,7 @@ def _write_comparison_file(
         "variants": {row.name: row.description for row in rows},
         "seeds": list(seeds),
         "baseline": baseline,
-        "bounds": [LOCAL_VARIANT, POOLED_VARIANT] if options.bounds else [],
+        "bounds": [row.name for row in rows if row.bound],
         "twins": options.twins,
         "except": options.excluded_twins,
         "reference": options.reference,

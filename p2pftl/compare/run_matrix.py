@@ -9,7 +9,7 @@ import hashlib
 import json
 import math
 import shutil
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
@@ -18,23 +18,24 @@ from typing import Any, Literal
 from p2pftl import codes
 from p2pftl.errors import CheckpointError, ScenarioError, UsageError, suggest_name
 from p2pftl.policy_files import copy_policy_files
+from p2pftl.registry import get_policy_name
 from p2pftl.results import summary
 from p2pftl.runner.checkpoints import find_resume_point
 from p2pftl.runner.run_folder import RUN_FILES, RUN_SUBFOLDERS, SCENARIO_FILE, SOURCE_FOLDER
 from p2pftl.scenario.load import (
+    MAX_NAME_LENGTH,
     MAX_VARIANTS,
     load_scenario,
     load_source_task,
     load_with_variants,
 )
+from p2pftl.scenario.methods import METHODS, describe_method, find_method, identify_method
 from p2pftl.scenario.parsing.overrides import apply_overrides
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.schema import NAME_PATTERN, Scenario
-from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.scenario.serialize import dump_method, dump_scenario
 
-BASE_VARIANT = "base"
 DEFAULT_SEED_COUNT = 3
-MAX_NAME_LENGTH = 64
 Bound = Literal["", "lower", "upper"]
 
 
@@ -50,6 +51,7 @@ class Variant:
         match_budget: whether its training steps are set for each seed, so that it sees as many
             images as all twins together
         grid_point: in a sweep, name and value of each axis
+        caveats: conditions of the scenario that its method had to change
     """
 
     name: str
@@ -58,6 +60,7 @@ class Variant:
     bound: Bound = ""
     match_budget: bool = False
     grid_point: tuple[tuple[str, str], ...] = ()
+    caveats: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -152,7 +155,8 @@ class Cell:
 def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
     """Return the variants of a scenario file.
 
-    The unchanged scenario comes first, as `base`, unless the file has a variant of that name.
+    The unchanged scenario comes first, under the name of its method, such as `gossip` or
+    `gossip-lda`. A variant that changes nothing gives it another name and place.
 
     Args:
         file: scenario file
@@ -163,18 +167,73 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
     """
     unchanged, changed = load_with_variants(file, settings)
     variants = []
-    if BASE_VARIANT not in unchanged.variants:
+    if all(unchanged.variants.values()):
         scenario = _prepare_cell_scenario(unchanged, file, settings)
-        variants.append(Variant(BASE_VARIANT, scenario, "the scenario as it is"))
+        variants.append(Variant(_name_after_method(unchanged), scenario, _describe(scenario)))
     for name, changes in unchanged.variants.items():
         variants.append(
             Variant(
                 _check_variant_name(name),
                 _prepare_cell_scenario(changed[name], file, settings),
-                ", ".join(f"{key}: {_summarize_value(value)}" for key, value in changes.items()),
+                ", ".join(f"{key}: {_summarize_value(value)}" for key, value in changes.items())
+                or _describe(changed[name]),
             )
         )
     return variants
+
+
+def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Variant]:
+    """Return one variant for each method that `names` lists, separated by commas.
+
+    Raises:
+        ScenarioError: E126 if a method is unknown
+        P2pftlError: if the scenario is invalid with one of the methods
+    """
+    chosen = list(dict.fromkeys(part.strip() for part in names.split(",")))
+    for name in chosen:
+        find_method(name, "--methods")
+    original = load_first_point(file, settings, ())
+    variants = []
+    for name in chosen:
+        scenario = _prepare_cell_scenario(
+            load_scenario(file, settings, method=name), file, settings
+        )
+        caveats = tuple(_list_changed_conditions(original, scenario))
+        variants.append(Variant(name, scenario, _describe(scenario), caveats=caveats))
+    return variants
+
+
+def _describe(scenario: Scenario) -> str:
+    values = dump_method(scenario)
+    method = METHODS.get(identify_method(values))
+    return method.summary if method else describe_method(values)
+
+
+def _name_after_method(scenario: Scenario) -> str:
+    """Return the name of a scenario's method and knowledge policy; no variant has that name."""
+    name = identify_method(dump_method(scenario))
+    if scenario.knowledge and not (name in METHODS and "knowledge" in METHODS[name].keys):
+        name += f"-{get_policy_name(scenario.knowledge).rpartition(':')[2]}"
+    while name in scenario.variants:
+        name += "-default"
+    return name
+
+
+def _list_changed_conditions(original: Scenario, switched: Scenario) -> Iterator[str]:
+    """Yield what a method changed that would also change the results of any other method."""
+    # FedProx trains the same layers as `full`
+    before, after = (
+        get_policy_name(scenario.transfer).replace("fedprox", "full")
+        for scenario in (original, switched)
+    )
+    if before != after:
+        yield f"has transfer {get_policy_name(switched.transfer)} instead of {before}"
+    for key in ("optimizer", "reset_optimizer"):
+        old, new = (_summarize_value(getattr(each.training, key)) for each in (original, switched))
+        if old != new:
+            yield f"has training.{key} {new} instead of {old}"
+    if original.secure_aggregation and switched.cloud:
+        yield "has no secure aggregation"
 
 
 def select_variants(variants: Sequence[Variant], names: str) -> list[Variant]:

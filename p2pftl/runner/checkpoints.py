@@ -29,6 +29,7 @@ MAX_COST = 0.02  # largest share of a run's time that checkpoints take
 CHANGEABLE_KEYS = (
     "checkpoint",
     "local_baseline",
+    "method",  # the keys that it sets are compared
     "models",
     "previews",
     "rounds",

@@ -44,9 +44,10 @@ from p2pftl.runner.run_pass import PassOutcome, RunPass, create_planned_event
 from p2pftl.runner.signals import InterruptHandler, block_signals
 from p2pftl.runner.source_task import SourceStage
 from p2pftl.scenario.federation import Federation, build_federation
+from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.scenario.serialize import dump_method, dump_scenario
 from p2pftl.simulation import processes
 from p2pftl.simulation.interfaces import Swarm
 from p2pftl.simulation.interruptible import InterruptibleSwarm
@@ -526,7 +527,8 @@ def show_plan(scenario: Scenario) -> int:
         else "no screen"
     )
     security = f"{scenario.security.describe()}; {screen}"
-    print_plan(create_planned_event(plan), packing=packing, security=security)
+    method = describe_method(dump_method(scenario))
+    print_plan(create_planned_event(plan), method=method, packing=packing, security=security)
     return DONE
 
 

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 
 from p2pftl import codes
 from p2pftl.data.kernel_table import Kernel
-from p2pftl.errors import P2pftlError, ScenarioError, TopologyError, suggest_name
+from p2pftl.errors import P2pftlError, ScenarioError, TopologyError, UsageError, suggest_name
 from p2pftl.policy_files import find_policy_files
 from p2pftl.scenario.checks.consistency import (
     Contradiction,
@@ -21,6 +21,7 @@ from p2pftl.scenario.checks.consistency import (
     find_contradictions,
 )
 from p2pftl.scenario.checks.source_task import find_source_conflicts, prepare_source_scenario
+from p2pftl.scenario.methods import expand_method, keeps_method, switch_method
 from p2pftl.scenario.parsing.dataclass_forms import Section, fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error, make_scenario_error
 from p2pftl.scenario.parsing.overrides import (
@@ -36,6 +37,7 @@ from p2pftl.scenario.schema import Scenario
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
 
 MAX_VARIANTS = 1000
+MAX_NAME_LENGTH = 64
 _SECRET = re.compile(r"\$\{\w+\}|^\$\w+$")
 
 
@@ -44,6 +46,7 @@ def load_scenario(
     overrides: Sequence[str] = (),
     *,
     variant: str | None = None,
+    method: str | None = None,
     skip_source_task: bool = False,
     document: Document | None = None,
 ) -> Scenario:
@@ -56,13 +59,22 @@ def load_scenario(
         path: path of the file
         overrides: changes such as "training.lr=0.1", applied after those of the variant
         variant: name of the variant to return, None for the scenario itself
+        method: name of a method that replaces that of the scenario, see `switch_method`
         skip_source_task: do not load and check the source task of the scenario
         document: content to take instead of the file's; the file need not exist then
 
     Raises:
         ScenarioError: E101 to E135
         TopologyError: E2xx
+        UsageError: E613 if both a variant and a method are given
     """
+    if method is not None:
+        if variant is not None:
+            problem = "a variant and a method are both given"
+            raise UsageError(codes.INVALID_OPTIONS, problem, fix="keep one of them")
+        base, _ = split_variants(apply_overrides(document or read_document(path), overrides))
+        switched = switch_method(base, method, f"method {method}", overrides)
+        return _check_variant(switched, path, "method", method, skip_source_task=skip_source_task)
     scenario, variants = load_with_variants(
         path, overrides, variant=variant, skip_source_task=skip_source_task, document=document
     )
@@ -104,7 +116,7 @@ def load_with_variants(
     }
     scenario = _check_scenario(document, path, skip_source_task=skip_source_task)
     variants = {
-        name: _check_variant(changed, path, name, skip_source_task=skip_source_task)
+        name: _check_variant(changed, path, "variant", name, skip_source_task=skip_source_task)
         for name, changed in documents.items()
     }
     files = scenario.files.union(*(changed.files for changed in variants.values()))
@@ -170,18 +182,23 @@ def _apply_variant(
                 where=changes.place((key,), key=True),
                 fix="remove it",
             )
-    changed = apply_overrides(merge_variant(document, changes), overrides)
-    return drop_cloud_incidents(changed) if document.value.get("cloud") is not None else changed
+    if (method := changes.value.get("method")) is not None:
+        document = switch_method(document, method, changes.place(("method",)))
+        # what replaces a key of the scenario's own method must not undo that of the variant
+        overrides = [text for text in overrides if keeps_method(text, method)]
+    had_cloud = expand_method(document).value.get("cloud") is not None
+    changed = expand_method(apply_overrides(merge_variant(document, changes), overrides))
+    return drop_cloud_incidents(changed) if had_cloud else changed
 
 
 def _check_variant(
-    document: Document, path: Path, name: str, *, skip_source_task: bool
+    document: Document, path: Path, kind: str, name: str, *, skip_source_task: bool
 ) -> Scenario:
     try:
         return _check_scenario(document, path, suffix=f"-{name}", skip_source_task=skip_source_task)
     except P2pftlError as error:
         raise type(error)(
-            error.code, f"variant {name}: {error.problem}", where=error.where, fix=error.fix
+            error.code, f"{kind} {name}: {error.problem}", where=error.where, fix=error.fix
         ) from None
 
 
@@ -190,10 +207,11 @@ def _check_scenario(
 ) -> Scenario:
     """Create the scenario of a document and check it; `suffix` is appended to its name."""
     _check_no_variables(document)
+    document = expand_method(document)
     value = {"name": _derive_name(path), **document.value}
     if suffix:
         value = {key: part for key, part in value.items() if key not in ("variants", "seeds")}
-        value["name"] = f"{value['name']}{suffix}"
+        value["name"] = f"{value['name']}{suffix}"[:MAX_NAME_LENGTH]
     seed_chosen = value.get("seed") is None
     if seed_chosen:
         value["seed"] = secrets.randbelow(2**31)
@@ -240,7 +258,7 @@ def _explain_contradiction(contradiction: Contradiction, document: Document) -> 
 
 
 def _derive_name(path: Path) -> str:
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", path.stem).strip("-._")[:64] or "scenario"
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", path.stem).strip("-._")[:MAX_NAME_LENGTH] or "scenario"
 
 
 def iterate_texts(

@@ -32,6 +32,7 @@ from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.simulator.config import Ageing, PatientWorkload, SimulationConfig
 from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
 from p2pftl.scanner.state.tube import TubeConstants
+from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.model_section import ModelSection
 from p2pftl.scenario.parsing.dataclass_forms import (
     DefaultPolicy,
@@ -291,6 +292,8 @@ class Scenario:
         topology: which twins are neighbours and can exchange models
         data: the studies, and how they are distributed to the twins
         seed: seed of all random numbers; by default one is chosen and printed
+        method: federated learning method, such as gossip, fedavg, local or pooled; it sets the keys
+            that make up the method, unless they are given
         model: the network that classifies images, and its initial weights; a network of one's own
             can also replace that of another task
         source: another scenario that is run first and whose final model is the initial model of
@@ -355,6 +358,7 @@ class Scenario:
     topology: Annotated[TopologyPolicy, Policy("topology")]
     data: Annotated[DataSection, Policy("data", slot="source")]
     seed: Seed
+    method: Annotated[str, WithJsonSchema({"enum": list(METHODS)})] | None = None
     model: Annotated[ModelSpec, ModelSection()] = field(default_factory=ModelSpec)
     source: Annotated[SourceTask, Section()] | None = None
     task: Annotated[TaskPolicy, Policy("task")] = field(

@@ -14,6 +14,7 @@ from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec
 from p2pftl.policy_files import OwnFunction, format_reference
 from p2pftl.registry import NestedPolicy
+from p2pftl.scenario.methods import DEFINING_KEYS
 from p2pftl.scenario.model_section import describe_custom_model
 from p2pftl.scenario.parsing.dataclass_forms import Policy, find_registered_name
 from p2pftl.scenario.parsing.yaml_text import ScalarError, parse_scalar
@@ -45,6 +46,11 @@ def dump_sections(scenario: Scenario, keys: Sequence[str]) -> dict[str, Any]:
         key: _convert_value(getattr(scenario, key), _find_policy_annotation(hints[key]))
         for key in keys
     }
+
+
+def dump_method(scenario: Scenario) -> dict[str, Any]:
+    """Return `method` and the keys that make up a method, as plain values."""
+    return dump_sections(scenario, ("method", *DEFINING_KEYS))
 
 
 def dump_yaml(plain: Mapping[str, Any]) -> str:

@@ -12,8 +12,6 @@ import pytest
 from p2pftl.compare.bounds import (
     add_bounds,
     apply_seed,
-    make_local_bound,
-    make_pooled_bound,
     match_training_budget,
 )
 from p2pftl.compare.fairness_checks import (
@@ -21,7 +19,7 @@ from p2pftl.compare.fairness_checks import (
     describe_differences,
     get_fairness_conditions,
 )
-from p2pftl.compare.run_matrix import BASE_VARIANT, Variant, build_cells, load_variants
+from p2pftl.compare.run_matrix import Variant, build_cells, load_variants
 from p2pftl.errors import UsageError
 from p2pftl.learning.batching import samples_seen
 from p2pftl.scenario.load import load_scenario
@@ -43,6 +41,17 @@ incidents:
   - {kind: outage, twin: cloud, at: 1}
   - {kind: outage, twin: ct-02, at: 1, until: 2}
 """
+
+
+FILE = Path("eight.yaml")  # only its folder matters
+
+
+def make_local_bound(scenario: Scenario) -> Scenario:
+    return add_bounds([Variant("method", scenario)], FILE)[1].scenario
+
+
+def make_pooled_bound(scenario: Scenario) -> Scenario:
+    return add_bounds([Variant("method", scenario)], FILE)[2].scenario
 
 
 @pytest.fixture
@@ -141,21 +150,21 @@ def test_bounds_can_be_written_and_read_back(eight: Path, method: Scenario, tmp_
 def test_bounds_are_added_once_and_a_variant_of_that_name_must_be_one(
     eight: Path, method: Scenario
 ) -> None:
-    rows = add_bounds([Variant(BASE_VARIANT, method)])
+    rows = add_bounds([Variant("hybrid", method)], FILE)
     assert [(row.name, row.bound, row.match_budget) for row in rows] == [
-        ("base", "", False),
+        ("hybrid", "", False),
         ("local", "lower", False),
         ("pooled", "upper", True),
     ]
     own = Variant("local", make_local_bound(method))
-    assert [row.name for row in add_bounds([Variant(BASE_VARIANT, method), own])] == [
-        "base",
+    assert [row.name for row in add_bounds([Variant("hybrid", method), own], FILE)] == [
+        "hybrid",
         "local",
         "pooled",
     ]
     for name in ("local", "pooled"):
         with pytest.raises(UsageError, match="E617"):
-            add_bounds([Variant(BASE_VARIANT, method), Variant(name, method)])
+            add_bounds([Variant("hybrid", method), Variant(name, method)], FILE)
 
 
 def test_a_bound_that_starts_elsewhere_is_refused(
@@ -163,11 +172,10 @@ def test_a_bound_that_starts_elsewhere_is_refused(
 ) -> None:
     rows = add_bounds(
         [
-            Variant(BASE_VARIANT, method),
+            Variant("hybrid", method),
             Variant("local", replace(make_local_bound(method), rounds=9)),
-        ]
+        ],
+        FILE,
     )
-    with pytest.raises(UsageError, match="local cannot be a bound: it does 9 rounds instead of 3"):
-        check_fairness(
-            build_cells(rows, [1], tmp_path, apply_seed), BASE_VARIANT, {"local": BASE_VARIANT}
-        )
+    with pytest.raises(UsageError, match="E617"):
+        check_fairness(build_cells(rows, [1], tmp_path, apply_seed), "hybrid", {"local": "hybrid"})

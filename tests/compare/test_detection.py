@@ -30,7 +30,7 @@ from p2pftl.tasks.detection.config import DETECTION_METRICS
 from tests.runner.end_to_end.test_detection import SCENARIO
 
 TABLED = (*DETECTION_METRICS.keys, "worst_map_50")
-LEVELS = {"base": 0.6, "single": 0.5, "local": 0.3, "pooled": 0.7}
+LEVELS = {"gossip": 0.6, "single": 0.5, "local": 0.3, "pooled": 0.7}
 VARIANTS = "variants: {single: {task: {stages: 1}}, wide: {task: {hidden: 32}}}\n"
 
 
@@ -72,7 +72,7 @@ def results(file: Path) -> ComparisonResults:
     return ComparisonResults(
         rows,
         [make_detection_result(name, seed) for name in LEVELS for seed in range(1, 9)],
-        "base",
+        "gossip",
         reference="pooled",
     )
 
@@ -92,7 +92,7 @@ def test_tables_page_and_terminal_tell_average_precision(
         row for row in rows if (row["metric"], row["variant"]) == ("worst_map_50", "single")
     )
     assert (float(single["difference"]), single["verdict"]) == (pytest.approx(-0.1), "worse")
-    assert results.compute_gaps()["base"].share == pytest.approx(0.75)
+    assert results.compute_gaps()["gossip"].share == pytest.approx(0.75)
     text = render_comparison_page(results, ABOUT)
     for said in ("mAP@0.5 of the weakest twin", "mAP@0.7:0.95", "closes 75 %", "of whole images"):
         assert said in text
@@ -100,8 +100,8 @@ def test_tables_page_and_terminal_tell_average_precision(
     assert "AUROC" not in text
     lines = list(_write_result_files(results, ABOUT, tmp_path))
     assert lines[0].startswith("synthetic test mAP@0.5, 8 seeds")
-    assert any(line.split()[:2] == ["base", "0.645"] for line in lines)
-    assert any(line.startswith("On mAP@0.5, base loses") for line in lines)
+    assert any(line.split()[:2] == ["gossip", "0.645"] for line in lines)
+    assert any(line.startswith("On mAP@0.5, gossip loses") for line in lines)
 
 
 def test_targets_are_those_of_what_is_compared() -> None:
@@ -144,7 +144,7 @@ def test_a_course_has_the_weakest_twin_and_the_curves_of_a_detector() -> None:
     for event in events:
         summary(event)
     found = collect_run_result(
-        "base", 1, summary.to_dict(digest="", executor="local", wall_seconds=1.0), events
+        "gossip", 1, summary.to_dict(digest="", executor="local", wall_seconds=1.0), events
     )
     assert found.metrics.leading == DETECTION_METRICS.leading
     assert (found.values["map_75"], found.values["worst_map_50"]) == (
@@ -163,21 +163,21 @@ def test_stages_stand_on_the_same_footing_and_another_width_does_not(
 ) -> None:
     rows = load_variants(file, ())
     found = [Cell(row.name, 1, row.scenario, "", tmp_path) for row in rows]
-    apart = check_fairness(found, "base", {})
-    assert apart["base"] == []
+    apart = check_fairness(found, "gossip", {})
+    assert apart["gossip"] == []
     assert apart["single"] == ["has task.stages 1 instead of 3"]
     assert apart["wide"] == ["starts from other parameters"]
 
 
 def test_the_bounds_of_a_detector_hold_the_same_boxes(file: Path) -> None:
-    rows = add_bounds(load_variants(file, ()))
+    rows = add_bounds(load_variants(file, ()), file)
     assert [row.name for row in rows][-2:] == ["local", "pooled"]
     plans = {
         row.name: compile_plan(apply_seed(row, 1))
         for row in rows
-        if row.bound or row.name == "base"
+        if row.bound or row.name == "gossip"
     }
-    mine = get_fairness_conditions(plans["base"])
+    mine = get_fairness_conditions(plans["gossip"])
     assert {
         name: (
             (get_fairness_conditions(plan).test, get_fairness_conditions(plan).studies)
@@ -189,6 +189,6 @@ def test_the_bounds_of_a_detector_hold_the_same_boxes(file: Path) -> None:
 
 
 def test_the_screen_names_what_it_shows(file: Path, tmp_path: Path) -> None:
-    cell = Cell("base", 1, load_variants(file, ())[0].scenario, "", tmp_path)
+    cell = Cell("gossip", 1, load_variants(file, ())[0].scenario, "", tmp_path)
     assert ComparisonProgress([cell], 1, quiet=True).headline_metric == DETECTION_METRICS.leading
     assert ComparisonOptions(file).kind == "comparison"

@@ -55,7 +55,13 @@ def bad(tmp_path: Path) -> list[Cell]:
     file.write_text(TINY, encoding="utf-8")
     scenario = load_scenario(file)
     return [
-        Cell("base", seed, scenario, f"rouds: {seed}\n", tmp_path / "out" / "base" / f"seed-{seed}")
+        Cell(
+            "gossip",
+            seed,
+            scenario,
+            f"rouds: {seed}\n",
+            tmp_path / "out" / "gossip" / f"seed-{seed}",
+        )
         for seed in (1, 2)
     ]
 
@@ -105,7 +111,7 @@ def test_lines_say_what_ended(bad: list[Cell], capsys: pytest.CaptureFixture[str
         screen(bad[1:], FinishedProcess(bad[0], 2, "E109 no such key", 3.0))
     assert capsys.readouterr().out.splitlines() == [
         "2 runs, 1 at a time",
-        "[1/2] base seed 1: failed, E109 no such key, 0:03",
+        "[1/2] gossip seed 1: failed, E109 no such key, 0:03",
     ]
 
 
@@ -118,7 +124,7 @@ def test_a_terminal_shows_a_table(bad: list[Cell]) -> None:
     screen(bad[1:], FinishedProcess(bad[0], 0, "", 3.0))
     console.print(screen._render_table())
     shown = console.export_text()
-    assert re.search(r"base +- +● 0:00", shown)
+    assert re.search(r"gossip +- +● 0:00", shown)
     assert "1 of 2 runs, 0:00, about 0:03 left" in " ".join(shown.split())
 
 
@@ -187,7 +193,7 @@ def test_a_comparison_runs_goes_on_and_is_the_same_again(tmp_path: Path) -> None
     )
     assert (code, err) == (0, "")
     assert "4 runs, 2 at a time" in text
-    first = (out / "base" / "seed-1" / "events.msgpack").stat().st_mtime_ns
+    first = (out / "gossip" / "seed-1" / "events.msgpack").stat().st_mtime_ns
     code, text, _ = run_pool_command(
         "compare",
         file,
@@ -202,7 +208,7 @@ def test_a_comparison_runs_goes_on_and_is_the_same_again(tmp_path: Path) -> None
         "pooled",
     )
     assert "8 runs, 4 of them done before, 2 at a time" in text
-    assert (out / "base" / "seed-1" / "events.msgpack").stat().st_mtime_ns == first
+    assert (out / "gossip" / "seed-1" / "events.msgpack").stat().st_mtime_ns == first
     page = (out / "compare.html").read_text(encoding="utf-8")
     assert "synthetic data" in page
     assert "Loss against pooled" in page
@@ -212,19 +218,19 @@ def test_a_comparison_runs_goes_on_and_is_the_same_again(tmp_path: Path) -> None
     assert {row["resampled"] for row in table if row["metric"] == "f1"} == {"seeds and patients"}
     rows = list(csv.DictReader((out / "compare.csv").read_text(encoding="utf-8").splitlines()))
     assert {(row["variant"], row["seed"]) for row in rows} == {
-        (name, seed) for name in ("base", "fedavg", "local", "pooled") for seed in "12"
+        (name, seed) for name in ("gossip", "fedavg", "local", "pooled") for seed in "12"
     }  # fmt: skip
     made = {
         name: compile_plan(load_scenario(out / name / "seed-1" / "scenario.yaml")).prepare_data(
             lambda done, of: None
         )
-        for name in ("base", "pooled")
+        for name in ("gossip", "pooled")
     }
     test, train = (
         {name: files(plan, part) for name, plan in made.items()} for part in ("test", "train")
     )
-    assert test["base"] == test["pooled"]
-    assert train["base"] == train["pooled"]
+    assert test["gossip"] == test["pooled"]
+    assert train["gossip"] == train["pooled"]
     assert len(made["pooled"].shards) == 1
 
 
@@ -239,7 +245,7 @@ def test_a_comparison_that_is_interrupted_keeps_what_is_done(tmp_path: Path) -> 
     file.write_text(QUICK, encoding="utf-8")
 
     def later() -> None:
-        while not (out / "base" / "seed-1" / "summary.json").is_file():
+        while not (out / "gossip" / "seed-1" / "summary.json").is_file():
             time.sleep(0.05)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 

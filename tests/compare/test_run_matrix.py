@@ -42,10 +42,10 @@ def tiny(tmp_path: Path) -> Path:
     return path
 
 
-def test_the_plain_scenario_comes_first_and_is_called_base(tiny: Path) -> None:
+def test_the_plain_scenario_comes_first_and_is_named_after_its_method(tiny: Path) -> None:
     found = load_variants(tiny, ())
     assert [(one.name, one.scenario.name, one.scenario.rounds) for one in found] == [
-        ("base", "tiny", 3), ("fedavg", "tiny-fedavg", 3), ("more", "tiny-more", 5),
+        ("gossip", "tiny", 3), ("fedavg", "tiny-fedavg", 3), ("more", "tiny-more", 5),
     ]  # fmt: skip
     assert found[1].description == "partners: none, cloud: fedavg (every 1)"
     assert not any(
@@ -53,12 +53,9 @@ def test_the_plain_scenario_comes_first_and_is_called_base(tiny: Path) -> None:
     )
 
 
-def test_a_variant_called_base_takes_the_place_of_the_plain_scenario(tiny: Path) -> None:
-    tiny.write_text(TINY.replace("  more:", "  base:"), encoding="utf-8")
-    assert [(one.name, one.scenario.rounds) for one in load_variants(tiny, ())] == [
-        ("fedavg", 3),
-        ("base", 5),
-    ]
+def test_an_empty_variant_takes_the_place_of_the_plain_scenario(tiny: Path) -> None:
+    tiny.write_text(TINY.replace("more: {rounds: 5}", "ours: {}"), encoding="utf-8")
+    assert [row.name for row in load_variants(tiny, ())] == ["fedavg", "ours"]
 
 
 def test_only_the_variants_asked_for_are_run(tiny: Path) -> None:
@@ -175,7 +172,7 @@ def finish(cell: Cell, status: str = "done") -> None:
 def test_cells_are_variants_times_seeds_and_lie_apart(tiny: Path, tmp_path: Path) -> None:
     found = all_of(tiny, tmp_path / "out")
     assert [(one.variant, one.seed) for one in found] == [
-        (name, seed) for seed in (1, 2) for name in ("base", "fedavg", "more")
+        (name, seed) for seed in (1, 2) for name in ("gossip", "fedavg", "more")
     ]
     assert (
         len(
@@ -220,7 +217,7 @@ def test_a_run_of_another_scenario_is_run_again_and_more_seeds_are_no_other_scen
     left = [
         (cell.variant, cell.seed) for cell in all_of(tiny, out, (1, 2, 3)) if cell.summary is None
     ]
-    assert left == [("more", 1), ("more", 2), ("base", 3), ("fedavg", 3), ("more", 3)]
+    assert left == [("more", 1), ("more", 2), ("gossip", 3), ("fedavg", 3), ("more", 3)]
 
 
 def test_clearing_a_cell_leaves_what_is_no_part_of_a_run(tiny: Path, tmp_path: Path) -> None:

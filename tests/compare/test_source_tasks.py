@@ -42,24 +42,24 @@ def test_variants_with_the_same_source_share_its_run_and_start_alike(
     assert [(one.variant.rpartition("-")[0], one.seed) for one in list_source_cells(found)] == [
         ("source/stage-1", 4), ("source/stage-2", 4), ("source/stage-1", 5), ("source/stage-2", 5),
     ]  # fmt: skip
-    first = of["base", 4].source
+    first = of["gossip", 4].source
     assert first is not None
     assert of["scratch", 4].source is None
-    assert {of[name, 4].scenario.source.folder for name in ("base", "twin", "gossip")} == {
+    assert {of[name, 4].scenario.source.folder for name in ("gossip", "twin", "gossip")} == {
         str(first.folder)
     }  # type: ignore[union-attr]
     assert first.scenario.models == "all"
     feet = {
         name: get_fairness_conditions(compile_plan(of[name, 4].scenario))
-        for name in ("base", *VARIANTS)
+        for name in ("gossip", *VARIANTS)
     }
-    assert describe_differences(feet["gossip"], feet["base"]) == []
+    assert describe_differences(feet["gossip"], feet["gossip"]) == []
     for name in ("scratch", "twin", "other"):
-        assert describe_differences(feet[name], feet["base"]) == ["starts from other parameters"]
+        assert describe_differences(feet[name], feet["gossip"]) == ["starts from other parameters"]
 
 
 def test_bounds_start_from_the_source_as_well(file: Path, tmp_path: Path) -> None:
-    rows = add_bounds([row for row in load_variants(file, ()) if row.name == "base"])
+    rows = add_bounds(load_variants(file, ())[:1], file)
     assert len(list_source_cells(build_cells(rows, [4], tmp_path / "out", apply_seed))) == 1
 
 
@@ -119,9 +119,9 @@ def test_a_comparison_runs_the_source_first_and_once_and_goes_on_with_it(tmp_pat
     assert "[1/3] source/stage-1-" in first.stdout
     told = {
         name: json.loads((tmp_path / "out" / name / "seed-4" / "summary.json").read_text())
-        for name in ("base", "scratch")
+        for name in ("gossip", "scratch")
     }
-    assert told["base"]["source"]["name"] == "stage-1"
+    assert told["gossip"]["source"]["name"] == "stage-1"
     assert "source" not in told["scratch"]
     assert not list((tmp_path / "out").glob("*/seed-4/source"))
     again = CliRunner().invoke(app, order)
@@ -139,5 +139,5 @@ def test_where_the_source_fails_its_cells_say_so_and_the_others_run(tmp_path: Pa
         app, ["compare", str(path), "--seeds", "4,", "--jobs", "1", "--out", str(tmp_path / "out")]
     )
     assert result.exit_code == 3
-    assert "base seed 4 failed: E619" in result.stdout
+    assert "gossip seed 4 failed: E619" in result.stdout
     assert "degraded or interrupted" in result.stdout

@@ -48,7 +48,7 @@ def finish(cell: Cell, accuracy: float, loss: float) -> None:
 
 def test_every_variant_has_as_many_trials_and_they_differ(file: Path) -> None:
     trials = plan_trials(file)
-    assert {name: len(own) for name, own in trials.items()} == {"base": 3, "fedavg": 3, "more": 3}
+    assert {name: len(own) for name, own in trials.items()} == {"gossip": 3, "fedavg": 3, "more": 3}
     assert [trial.variant.scenario.training.lr for trial in trials["fedavg"]] == [0.001, 0.01, 0.1]
     points = [tuple(trial.point.items()) for trial in trials["more"]]
     assert len(set(points)) == 3
@@ -59,24 +59,24 @@ def test_every_variant_has_as_many_trials_and_they_differ(file: Path) -> None:
 
 
 def test_the_best_on_validation_data_is_used_and_the_loss_decides_a_tie(file: Path) -> None:
-    rows, trials = load_variants(file, ())[:1], plan_trials(file)["base"]
+    rows, trials = load_variants(file, ())[:1], plan_trials(file)["gossip"]
     cells = build_cells([trial.variant for trial in trials], [0], file.parent / "out", apply_seed)
     finish(cells[0], 0.7, 0.5)
     finish(cells[1], 0.7, 0.4)
     (tuned,), results = choose_settings(rows, trials, cells)
     assert tuned.scenario.training.lr == 0.01
     assert tuned.description.endswith("tuned: training.lr 0.01")
-    assert (tuned.name, tuned.scenario.name) == ("base", "tiny")
+    assert (tuned.name, tuned.scenario.name) == ("gossip", "tiny")
     assert [(item.value, item.chosen) for item in results] == [
         (0.7, False),
         (0.7, True),
         (None, False),
     ]
-    assert format_trials_csv(results).splitlines()[2] == "base,0.01,0.7,0.4,1"
+    assert format_trials_csv(results).splitlines()[2] == "gossip,0.01,0.7,0.4,1"
 
 
 def test_another_metric_may_choose(file: Path) -> None:
-    rows, trials = load_variants(file, ())[:1], plan_trials(file, "tune.metric=loss")["base"]
+    rows, trials = load_variants(file, ())[:1], plan_trials(file, "tune.metric=loss")["gossip"]
     cells = build_cells([trial.variant for trial in trials], [0], file.parent / "out", apply_seed)
     finish(cells[0], 0.8, 0.5)
     finish(cells[1], 0.7, 0.4)
@@ -87,7 +87,7 @@ def test_another_metric_may_choose(file: Path) -> None:
 
 
 def test_too_few_values_and_unknown_keys_are_refused(file: Path) -> None:
-    with pytest.raises(ScenarioError, match="base has 3 combinations of values for 4 trials"):
+    with pytest.raises(ScenarioError, match="gossip has 3 combinations of values for 4 trials"):
         plan_trials(file, "tune.trials=4")
     with pytest.raises(P2pftlError, match=r"training\.rate"):
         plan_trials(file, "tune.values={training.rate: [1, 2, 3]}")

@@ -38,6 +38,7 @@ from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
 from p2pftl.scanner.simulator.config import Ageing, PatientWorkload
 from p2pftl.scanner.state.tube import TubeConstants
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.schema import (
     CheckpointSection,
     CloudSection,
@@ -381,7 +382,7 @@ def test_an_example_metric_stands_wherever_a_known_one_does(
     words = "compare examples/own_metric.yaml --bounds --seeds 1 --out pair --quiet"
     result = CliRunner().invoke(app, [*words.split(), "--set", "rounds=2"])
     assert result.exit_code == 0, result.output
-    run = desk / "pair" / "base" / "seed-1"
+    run = desk / "pair" / "gossip" / "seed-1"
     document = json.loads((run / "summary.json").read_text())
     assert 0 <= document["mean"]["SensitivityAt"] <= 1
     title = "ensitivity at 80 % specificity"
@@ -487,6 +488,12 @@ def test_scenario_page_lists_every_key_with_its_default(title: str) -> None:
     assert found.keys() == expected.keys()
     for key, shown in found.items():
         assert (WORDS[shown] if shown in WORDS else number(shown.strip("`"))) == expected[key], key
+
+
+def test_scenario_page_lists_every_method_with_its_keys() -> None:
+    table = rows(section("docs/scenario.md", "method"))
+    shown = {name.strip("`"): yaml.safe_load(keys.strip("`")) for name, _, keys in table}
+    assert shown == {name: method.keys for name, method in METHODS.items()}
 
 
 def number(text: str) -> object:

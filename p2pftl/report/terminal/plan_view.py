@@ -26,13 +26,19 @@ MAX_PLAN_TWINS = 40
 
 
 def print_plan(
-    plan: RunPlanned, console: Console | None = None, *, packing: str = "", security: str = ""
+    plan: RunPlanned,
+    console: Console | None = None,
+    *,
+    method: str = "",
+    packing: str = "",
+    security: str = "",
 ) -> None:
     """Print graph, twins and their data, predicted cost and incidents of a planned run.
 
     Args:
         plan: the plan
         console: where to print, standard output if None
+        method: the method, with the keys that make it up
         packing: how the twins would be packed into Ray actors on this machine
         security: how messages are signed, encrypted and screened
     """
@@ -42,7 +48,7 @@ def print_plan(
         screen.print(Text("first ", "bold").append(_describe_source_run(source), "not bold"))
     screen.print(
         Panel(
-            _build_plan_overview(plan, facts, packing, security),
+            _build_plan_overview(plan, facts, method, packing, security),
             title=Text(plan.name, "bold"),
             title_align="left",
             border_style="cyan",
@@ -78,11 +84,13 @@ def _describe_source_run(source: Mapping[str, Any]) -> str:
 
 
 def _build_plan_overview(
-    plan: RunPlanned, facts: Mapping[str, Any], packing: str, security: str
+    plan: RunPlanned, facts: Mapping[str, Any], method: str, packing: str, security: str
 ) -> Table:
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim", no_wrap=True)
     grid.add_column(overflow="fold")
+    if method:
+        grid.add_row("method", Text(method))
     graph = facts["topology"]
     grid.add_row("graph", _describe_graph(graph))
     grid.add_row(

@@ -87,7 +87,7 @@ def merge_variant(document: Document, changes: Document) -> Document:
 
 
 def drop_cloud_incidents(document: Document) -> Document:
-    """Remove the incidents of the cloud if the document, a variant, has no cloud."""
+    """Remove the incidents of the cloud if the document has no cloud."""
     incidents = document.value.get("incidents")
     if not isinstance(incidents, list) or document.value.get("cloud") is not None:
         return document
@@ -157,6 +157,20 @@ def set_value(document: Document, path: KeyPath, new: Document, place: str) -> D
         places.setdefault(path[:length], place)
         keys.setdefault(path[:length], place)
     return Document(value, places, keys)
+
+
+def remove_value(document: Document, path: KeyPath) -> Document:
+    """Return the document without the mapping entry at `path`, which need not exist."""
+
+    def remove(value: Any, rest: KeyPath) -> Any:
+        if not isinstance(value, dict) or rest[0] not in value:
+            return value
+        if len(rest) > 1:
+            return {**value, rest[0]: remove(value[rest[0]], rest[1:])}
+        return {key: part for key, part in value.items() if key != rest[0]}
+
+    places, keys = _drop_places(document.places, path), _drop_places(document.keys, path)
+    return Document(remove(document.value, path), places, keys)
 
 
 def _set_nested(value: Any, path: KeyPath, new: Any, parents: KeyPath, place: str) -> Any:

@@ -310,7 +310,9 @@ def test_the_page_says_who_lied_and_who_was_suspected(scenario: Scenario) -> Non
     runs[3] = replace(runs[3], suspects=frozenset({"ct-01", "ct-03"}), status="degraded")
     page = sound(render_comparison_page(ComparisonResults(rows, runs, "base"), ABOUT))
     text = re.sub(r"(<[^>]+>)+", "|", page)
-    assert "|base|none|screen, weighted_mean|0 of 0|0|epsilon 7.5 per patient|0 of 2|" in text
+    assert (
+        "|base|none|update_filter, weighted_mean|0 of 0|0|epsilon 7.5 per patient|0 of 2|" in text
+    )
     assert re.search(
         r"\|noisy\|ct-01 attacks with noise[^|]*\|weighted_mean\|1 of 2\|1\|.*1 of 2", text
     )

@@ -1,0 +1,264 @@
+"""Named federated learning methods: presets for the keys of a scenario."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.scenario.parsing.overrides import (
+    apply_overrides,
+    drop_cloud_incidents,
+    remove_value,
+    set_value,
+)
+from p2pftl.scenario.parsing.yaml_text import Document, KeyPath
+
+POLICY_KEYS = ("partners", "cloud", "transfer", "knowledge", "aggregator", "gate")
+DEFINING_KEYS = (*POLICY_KEYS, "pooled")
+"""Keys by which `identify_method` tells methods apart."""
+
+_GOSSIP_ONLY_KEYS = ("aggregator", "gate", "secure_aggregation")
+_CLOUD_LINK_KEYS = ("wait", "deadline", "links")
+_CLOSED_FORM_HEADS = ("lda", "fed3r")
+
+
+@dataclass(frozen=True)
+class Method:
+    """A federated learning method.
+
+    Attributes:
+        summary: description in a few words, with its source
+        keys: values of scenario keys that make up the method; policies are given by name
+    """
+
+    summary: str
+    keys: Mapping[str, Any]
+
+    @property
+    def gossips(self) -> bool:
+        return bool(self.keys["partners"] != "none")
+
+
+def _gossip(summary: str, **keys: Any) -> Method:
+    return Method(summary, {"partners": "all", "cloud": None, **keys})
+
+
+def _no_gossip(summary: str, cloud: str | None, **keys: Any) -> Method:
+    return Method(summary, {"partners": "none", "cloud": cloud, **keys})
+
+
+METHODS = {
+    "gossip": _gossip("decentralised averaging with neighbours, no server"),
+    "hybrid": _gossip("gossip plus a FedAvg server", cloud="fedavg"),
+    "fedavg": _no_gossip("federated averaging on a server (McMahan 2017)", "fedavg"),
+    "fedprox": _no_gossip("FedAvg with a proximal term (Li 2020)", "fedavg", transfer="fedprox"),
+    "scaffold": _no_gossip(
+        "FedAvg with control variates (Karimireddy 2020)",
+        "fedavg",
+        knowledge="scaffold",
+        training={"optimizer": "sgd", "reset_optimizer": True},
+    ),
+    "fedavgm": _no_gossip("FedAvg with server momentum (Hsu 2019)", "fedavgm"),
+    "fedadam": _no_gossip("FedAvg with Adam on the server (Reddi 2021)", "fedadam"),
+    "fed3r": _no_gossip("ridge regression head (Fani 2024)", "fedavg", knowledge="fed3r"),
+    "clustered": _no_gossip("clustered federated learning (Sattler 2020)", "clustered"),
+    "ifca": _no_gossip("each twin picks one of k server models (Ghosh 2020)", "ifca"),
+    "swarm_leader": _no_gossip("swarm learning (Warnat-Herresthal 2021)", "swarm_leader"),
+    "universal": _no_gossip("a server fuses encoders by distillation", "universal"),
+    "braintorrent": _gossip("sample-weighted gossip (Roy 2019)", aggregator="neighbourhood_fedavg"),
+    "dpfl": _gossip(
+        "gossip with greedily chosen collaborators (Kharrat 2025)",
+        aggregator="neighbourhood_fedavg",
+        gate="collaborators",
+    ),
+    "dfedpgp": _gossip(
+        "push-sum on the body, private heads (Liu 2024)", transfer="dfedpgp", aggregator="push_sum"
+    ),
+    "dflmoe": _gossip(
+        "mixture of the neighbours' heads (Xie 2025)", knowledge="experts", aggregator="keep_own"
+    ),
+    "def_kt": _gossip(
+        "mutual learning in pairs (Li 2021)",
+        partners="pairs",
+        knowledge="mutual",
+        aggregator="keep_own",
+    ),
+    "kd_pdfl": _gossip(
+        "distillation weighted by similarity (Jeong 2023)",
+        knowledge="similar",
+        aggregator="keep_own",
+    ),
+    "gcml": _gossip("gossip contrastive mutual learning (Chen 2025)", knowledge="gcml"),
+    "fedproto": _gossip("exchange of class prototypes (Tan 2022)", knowledge="prototypes"),
+    "proxyfl": _gossip(
+        "exchange of proxy models (Kalra 2023)",
+        partners="one_peer_exponential",
+        knowledge="proxy",
+        aggregator="adopt",
+    ),
+    "local": _no_gossip("local-only baseline: every twin trains on its own data", None),
+    "pooled": _no_gossip("centralised training on the data of all twins", None, pooled=True),
+}
+
+
+def find_method(name: Any, where: str) -> Method:
+    """Return a method by name.
+
+    Raises:
+        ScenarioError: E126 if there is none
+    """
+    if not isinstance(name, str) or name not in METHODS:
+        fix = suggest_name(str(name), METHODS)
+        raise ScenarioError(codes.UNKNOWN_POLICY, f"no method {name}", where=where, fix=fix)
+    return METHODS[name]
+
+
+def expand_method(document: Document) -> Document:
+    """Fill in the keys of the document's `method`; keys that the document gives are kept.
+
+    A mapping without `use`, such as `cloud: {every: 2}`, configures the method's policy.
+
+    Raises:
+        ScenarioError: E126 if there is no such method
+    """
+    name = document.value.get("method")
+    if name is None:
+        return document
+    place = document.place(("method",))
+    for key, preset in find_method(name, place).keys.items():
+        given = document.value.get(key)
+        if key not in document.value:
+            document = _set_preset(document, (key,), preset, place)
+        elif isinstance(given, dict) and preset is not None:
+            entries = preset if isinstance(preset, dict) else {"use": preset}
+            for entry in entries.keys() - given.keys():
+                document = _set_preset(document, (key, entry), entries[entry], place)
+    return document
+
+
+def identify_method(values: Mapping[str, Any]) -> str:
+    """Return the name of the method that the plain values of a scenario amount to.
+
+    The key `method` is not consulted, since other keys may override it. A server strategy that
+    belongs to no method gives its own name.
+    """
+    actual = {key: _get_name(values.get(key)) for key in DEFINING_KEYS}
+    gossips = actual["partners"] != "none"
+    if actual["pooled"]:
+        return "pooled"
+    if gossips and actual["cloud"]:
+        return "hybrid"
+    matches = [
+        name
+        for name, method in METHODS.items()
+        if method.gossips == gossips
+        and all(actual[key] == value for key, value in _list_defining_keys(method))
+    ]
+    fallback = str(actual["cloud"]).rpartition(":")[2]
+    return max(matches, key=lambda name: len(METHODS[name].keys), default=fallback)
+
+
+def switch_method(
+    document: Document, name: Any, place: str, overrides: Sequence[str] = ()
+) -> Document:
+    """Replace the method of a scenario, and keep the conditions that methods share.
+
+    Data, model, head, training and links stay. Keys of the former method go, and so do keys that
+    have no meaning for the new one.
+
+    Args:
+        document: the scenario
+        name: the new method
+        place: what asks for it, for error messages
+        overrides: changes as KEY=VALUE; those that configure a policy of the new method, such as
+            `cloud.every=2`, are applied again
+
+    Raises:
+        ScenarioError: E126 if there is no such method
+    """
+    method = find_method(name, place)
+    document = expand_method(document)
+    had_cloud = document.value.get("cloud") is not None
+    if identify_method(document.value) != name:
+        for path in list(_list_replaced_keys(document.value, method)):
+            document = remove_value(document, path)
+    document = expand_method(_set_preset(document, ("method",), name, place))
+    sections = tuple(f"{key}." for key in method.keys)
+    again = [text for text in overrides if text.startswith(sections) and keeps_method(text, name)]
+    document = apply_overrides(document, again)
+    return drop_cloud_incidents(document) if had_cloud else document
+
+
+def keeps_method(override: str, name: str) -> bool:
+    """Return whether a change such as "cloud.every=2" leaves a scenario's method `name` intact."""
+    section, _, key = override.partition("=")[0].strip().partition(".")
+    keys = METHODS[name].keys
+    if section in ("method", "pooled", *keys.keys() - {"training"}):
+        return key not in ("", "use") and keys.get(section) not in (None, "none")
+    return METHODS[name].gossips or section not in _GOSSIP_ONLY_KEYS
+
+
+def describe_method(values: Mapping[str, Any]) -> str:
+    """Describe the method of a scenario's plain values, with the keys that make it up."""
+    name = identify_method(values)
+    keys = [key for key in METHODS.get(name, METHODS["fedavg"]).keys if key in DEFINING_KEYS]
+    return f"{name} ({', '.join(_format_key(values, key) for key in keys)})"
+
+
+def describe_overridden_method(values: Mapping[str, Any]) -> str:
+    """Return a warning if explicit keys turn `method` into another method, else ""."""
+    name, actual = values.get("method"), identify_method(values)
+    if name is None or name == actual:
+        return ""
+    presets = (METHODS[name].keys, METHODS.get(actual, METHODS[name]).keys)
+    keys = [key for key in DEFINING_KEYS if presets[0].get(key) != presets[1].get(key)]
+    given = ", ".join(_format_key(values, key) for key in keys or ["cloud"])
+    return (
+        f"method: {name} is overridden by {given}, so this is {actual}; the option --method {name}"
+        " replaces such keys"
+    )
+
+
+def _list_defining_keys(method: Method) -> Iterator[tuple[str, Any]]:
+    """Yield the keys that identify a method; any choice of partners is gossip."""
+    for key, value in method.keys.items():
+        if key in DEFINING_KEYS and key != "partners":
+            yield key, value
+
+
+def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyPath]:
+    """Yield the paths of the keys that must go when the method changes to `new`."""
+    old = METHODS.get(identify_method(values), METHODS["fedavg"])
+    exchanges = new.gossips or new.keys["cloud"] is not None
+    dropped = {"pooled", *new.keys}
+    if exchanges:  # the baselines keep head and trained layers of the method that they bound
+        dropped |= old.keys.keys()
+    if not new.gossips:
+        dropped |= set(_GOSSIP_ONLY_KEYS)
+        if exchanges and _get_name(values.get("knowledge")) not in _CLOSED_FORM_HEADS:
+            dropped.add("knowledge")
+    if old.keys["partners"] == new.keys["partners"] == "all":
+        dropped.discard("partners")
+    yield from ((key,) for key in dropped - {"training", "cloud"})
+    yield from (("training", key) for key in new.keys.get("training", ()))
+    cloud = values.get("cloud")
+    if new.keys["cloud"] is not None and isinstance(cloud, dict):
+        yield from (("cloud", key) for key in cloud if key not in _CLOUD_LINK_KEYS)
+    else:
+        yield ("cloud",)
+
+
+def _set_preset(document: Document, path: KeyPath, value: Any, place: str) -> Document:
+    return set_value(document, path, Document(value, {(): place}, {}), place)
+
+
+def _get_name(value: Any) -> Any:
+    return value.get("use") if isinstance(value, dict) else value
+
+
+def _format_key(values: Mapping[str, Any], key: str) -> str:
+    name = _get_name(values.get(key))
+    return f"{key}: {'null' if name is None else 'true' if name is True else name}"

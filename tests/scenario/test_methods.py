@@ -1,0 +1,168 @@
+"""Named methods set their keys, yield to explicit keys, and can replace each other."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from p2pftl.compare.run_matrix import load_methods, load_variants
+from p2pftl.errors import P2pftlError
+from p2pftl.registry import get_policy_name
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.methods import METHODS, describe_overridden_method, identify_method
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_method, dump_scenario
+
+SCENARIOS = Path(__file__).parents[2] / "scenarios"
+BASE = {
+    "seed": 1,
+    "rounds": 2,
+    "topology": {"use": "complete", "twins": 4},
+    "data": {"use": "synthetic_ct", "patients": 24, "slices": 1},
+}
+FOR_CLASSIFIERS = [name for name in METHODS if name != "universal"]
+
+
+def write(folder: Path, **keys: Any) -> Path:
+    file = folder / "s.yaml"
+    file.write_text(yaml.safe_dump(BASE | keys, sort_keys=False))
+    return file
+
+
+def name_policies(scenario: Scenario) -> tuple[str, str | None]:
+    cloud = scenario.cloud and get_policy_name(scenario.cloud.coordinator)
+    return get_policy_name(scenario.partners), cloud
+
+
+@pytest.mark.parametrize(
+    ("method", "keys"),
+    [
+        ("gossip", {}),
+        ("fedavg", {"partners": "none", "cloud": "fedavg"}),
+        ("fedprox", {"partners": "none", "cloud": "fedavg", "transfer": "fedprox"}),
+        ("scaffold", {"partners": "none", "cloud": "fedavg", "knowledge": "scaffold"}),
+        ("clustered", {"partners": "none", "cloud": "clustered"}),
+        ("local", {"partners": "none"}),
+        ("pooled", {"partners": "none", "pooled": True}),
+    ],
+)
+def test_a_method_equals_its_keys(tmp_path: Path, method: str, keys: dict[str, Any]) -> None:
+    by_name = load_scenario(write(tmp_path, method=method))
+    by_keys = load_scenario(write(tmp_path, **keys))
+    assert dump_scenario(by_name).replace(f"method: {method}", "method: null") == dump_scenario(
+        by_keys
+    )
+
+
+@pytest.mark.parametrize("method", FOR_CLASSIFIERS)
+def test_every_method_is_valid_recognised_and_read_back(tmp_path: Path, method: str) -> None:
+    scenario = load_scenario(write(tmp_path, method=method))
+    assert identify_method(dump_method(scenario)) == method
+    (tmp_path / "resolved.yaml").write_text(dump_scenario(scenario))
+    assert load_scenario(tmp_path / "resolved.yaml") == scenario
+
+
+@pytest.mark.parametrize("former", FOR_CLASSIFIERS)
+def test_nothing_of_the_former_method_is_left_after_a_switch(tmp_path: Path, former: str) -> None:
+    """The resolved file spells out every key of the former method."""
+    resolved = tmp_path / "resolved.yaml"
+    resolved.write_text(dump_scenario(load_scenario(write(tmp_path, method=former))))
+    for method in ("gossip", "fedavg"):
+        expected = dump_method(load_scenario(write(tmp_path, method=method)))
+        assert dump_method(load_scenario(resolved, method=method)) == expected
+
+
+def test_a_mapping_without_use_configures_the_policy_of_the_method(tmp_path: Path) -> None:
+    file = write(tmp_path, method="fedprox", cloud={"every": 2})
+    scenario = load_scenario(file, ["transfer.mu=0.5"])
+    assert name_policies(scenario) == ("none", "fedavg")
+    assert (scenario.cloud.every, scenario.transfer.mu) == (2, 0.5)
+    assert not describe_overridden_method(dump_method(scenario))
+
+
+def test_an_explicit_key_wins_and_plan_shows_the_result(tmp_path: Path) -> None:
+    file = write(tmp_path, method="fedavg", partners="all")
+    assert name_policies(load_scenario(file)) == ("all", "fedavg")
+    printed = CliRunner().invoke(app, ["plan", str(file)], env={"COLUMNS": "200"}).output
+    assert "warning method: fedavg" in printed
+    assert "hybrid (partners: all, cloud: fedavg)" in printed
+
+
+def test_a_switch_keeps_shared_conditions_and_drops_those_of_the_former_method(
+    tmp_path: Path,
+) -> None:
+    file = write(
+        tmp_path,
+        partners={"use": "random", "k": 1},
+        cloud={"use": "fedavgm", "every": 3, "wait": 7},
+        transfer="head",
+        knowledge="lda",
+        incidents=[{"kind": "outage", "twin": name, "at": 1} for name in ("cloud", "ct-01")],
+    )
+    gossip, fedavg, local = (
+        row.scenario for row in load_methods(file, ["cloud.deadline=5"], "gossip,fedavg,local")
+    )
+    assert [name_policies(each) for each in (gossip, fedavg, local)] == [
+        ("random", None),
+        ("none", "fedavg"),
+        ("none", None),
+    ]
+    assert (fedavg.cloud.every, fedavg.cloud.wait, fedavg.cloud.deadline) == (1, 7, 5)
+    assert [len(each.incidents) for each in (gossip, fedavg, local)] == [1, 2, 1]
+    for each in (gossip, fedavg, local):
+        assert (get_policy_name(each.transfer), get_policy_name(each.knowledge)) == ("head", "lda")
+
+
+@pytest.mark.parametrize("setting", ["partners=all", "method=local", "cloud=ifca", "pooled=true"])
+def test_no_setting_makes_a_row_another_method_than_its_name(tmp_path: Path, setting: str) -> None:
+    file = write(tmp_path, variants={"fedprox": {"method": "fedprox"}})
+    rows = [*load_methods(file, [setting], "gossip,fedavg"), load_variants(file, [setting])[-1]]
+    for row in rows:
+        assert identify_method(dump_method(row.scenario)) == row.name
+
+
+def test_a_method_that_changes_shared_conditions_is_marked(tmp_path: Path) -> None:
+    file = write(tmp_path, transfer="head", training={"optimizer": "adam"})
+    rows = load_methods(file, (), "fedavg,fedprox,scaffold")
+    assert [len(row.caveats) for row in rows] == [0, 1, 1]
+    assert not load_methods(write(tmp_path), (), "fedprox")[0].caveats
+
+
+@pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*.yaml")), ids=lambda file: file.stem)
+def test_the_four_usual_methods_fit_every_shipped_scenario(file: Path) -> None:
+    if "shared/data/weights" in file.read_text() and not (file.parents[2] / "shared").is_dir():
+        pytest.skip("its weights are not in the repository")
+    rows = load_methods(file, (), "gossip,fedavg,local,pooled")
+    assert [identify_method(dump_method(row.scenario)) for row in rows] == [r.name for r in rows]
+
+
+@pytest.mark.parametrize(
+    ("keys", "name"),
+    [
+        ({}, "gossip"),
+        ({"cloud": "fedavg"}, "hybrid"),
+        ({"method": "fedavg", "knowledge": "lda"}, "fedavg-lda"),
+        ({"method": "scaffold"}, "scaffold"),
+        ({"partners": "none", "cloud": "robust"}, "robust"),
+        ({"variants": {"gossip": {"rounds": 3}}}, "gossip-default"),
+        ({"variants": {"mine": {}}}, "mine"),
+    ],
+)
+def test_the_unchanged_scenario_has_the_name_of_its_method(
+    tmp_path: Path, keys: dict[str, Any], name: str
+) -> None:
+    assert load_variants(write(tmp_path, **keys), ())[0].name == name
+
+
+@pytest.mark.parametrize("value", ["fedawg", {"use": "fedavg"}, 3])
+def test_an_unknown_method_is_reported_at_its_place(tmp_path: Path, value: Any) -> None:
+    for keys in ({"method": value}, {"variants": {"v": {"method": value}}}):
+        with pytest.raises(P2pftlError) as caught:
+            load_scenario(write(tmp_path, **keys))
+        assert caught.value.code == "E126"
+        assert "s.yaml:" in caught.value.where
