@@ -84,7 +84,7 @@ def draw_means(folder: Path, metrics: Sequence[str]) -> tuple[list[str], list[st
             )
             for name, line in read_summary(folder, metric).items()
         ]
-        title = runs["base"][0].metrics[metric].heading
+        title = next(iter(runs.values()))[0].metrics[metric].heading
         panels.append(charts.draw_means_chart(title, list(enumerate(rows)), PANEL))
     return panels, [], 100 + 26 * len(runs)
 
@@ -111,7 +111,7 @@ def draw_faults(folder: Path, _: Sequence[str]) -> tuple[list[str], list[str], i
         return [fmean(run["cloud"]["test"]["accuracy"] for run in runs)] * 3
 
     curves = {
-        "gossip": ("gossip", "base", get_twins),
+        "gossip": ("gossip", "gossip", get_twins),
         "FedAvg, the twins' models": ("fedavg", "fedavg", get_twins),
         "FedAvg, the server's last model": ("fedavg", "fedavg", get_server),
     }

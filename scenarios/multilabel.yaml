@@ -9,4 +9,4 @@ data: {use: synthetic_slices, patients: 24, slices: 12, contoured: 0.5}
 task: multilabel
 training: {optimizer: adam, lr: 0.003, batch: 16, epochs: 2, shift: 4, flip: true}
 
-local_baseline: true                # also run the same twins without any exchange, and report the margin
+local_baseline: true         # also run local-only training, and report the difference

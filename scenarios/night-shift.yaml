@@ -15,11 +15,10 @@ model: {backbone: compact}
 # Adam: with SGD (lr 0.1) the twins guess for five rounds, and later fall back to it now and then
 training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.2}
 
-transfer: full
-aggregator: weighted_mean
+method: hybrid
 partners: {use: random, k: 2}
 pace: asynchronous
-cloud: {use: fedavg, every: 4, wait: 20, deadline: 10}
+cloud: {every: 4, wait: 20, deadline: 10}
 
 twins:
   ct-02: {vendor: GE, kernel: soft, speed: 0.5}
@@ -39,6 +38,6 @@ incidents:
   - {kind: crash, twin: ct-09, at: 170, revive_after: 15}
 
 variants:
-  local: {partners: none, cloud: null}
-  fedavg: {partners: none, cloud: {use: fedavg, every: 1, wait: 60, deadline: 30}}
+  local: {method: local}
+  fedavg: {method: fedavg, cloud: {wait: 60, deadline: 30}}
   unguarded: {device: {quarantine: false, adapt: 0}}

@@ -12,11 +12,9 @@ model: {backbone: compact}
 # Adam: with SGD (lr 0.1 or 0.03) the twins stay near guessing for many rounds with some seeds
 training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 
-transfer: full
-aggregator: weighted_mean
-partners: all
+method: hybrid               # gossip plus a FedAvg server; try --method gossip, fedavg or local
 pace: {use: synchronous, deadline: 3}
-cloud: {use: fedavg, every: 3, wait: 6, deadline: 4}
+cloud: {every: 3, wait: 6, deadline: 4}
 
 twins:                       # scanners differ: vendor, reconstruction kernel, dose, slice, calibration, computer
   ct-01: {vendor: SIEMENS, kernel: standard}
@@ -35,4 +33,4 @@ incidents:
   - {kind: outage, twin: ct-05, at: 5, until: 9}
   - {kind: slow_link, link: [ct-01, ct-02], at: 3, until: 15, factor: 10}
 
-local_baseline: true                # also run the same twins without any exchange, and report the margin
+local_baseline: true         # also run local-only training, and report the difference

@@ -21,10 +21,10 @@ task: {use: segmentation, dimensions: 3, balance: 0.5}
 training: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 5, reset_optimizer: false}
 evaluate: {every: 30}
 
-variants:                          # base is gossip on the ring
+variants:                          # the scenario itself is gossip on the ring
   complete: {topology: {use: complete, names: *sites}}
-  fedavg: {partners: none, cloud: {use: fedavg, every: 1}}
-  alone: {partners: none}
+  fedavg: {method: fedavg}
+  local: {method: local}
 
 tune:
   trials: 3

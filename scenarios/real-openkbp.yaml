@@ -1,6 +1,6 @@
 # Real planning CT of the head and neck (OpenKBP, 60 patients, 7 organs at risk): six sites, each of which has contoured
 # three or four organs only; together their twins learn all seven. `p2pftl compare` runs it with and without a server, and
-# with --bounds also every twin alone, and all patients in one place. Get the data first: docs/data.md.
+# with --bounds also the local-only baseline and pooled training. Get the data first: docs/data.md.
 name: real-openkbp
 seed: 1
 rounds: 30
@@ -22,6 +22,6 @@ training: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 5, reset_opt
 evaluate: {every: 30}
 
 variants:
-  fedavg: {partners: none, cloud: {use: fedavg, every: 1}}
-  gcml: {knowledge: gcml}          # also learn voxel by voxel from a neighbour's model, right or wrong
+  fedavg: {method: fedavg}
+  gcml: {method: gcml}          # also learn voxel by voxel from a neighbour's model, right or wrong
 seeds: [1, 2, 3]

@@ -24,4 +24,4 @@ twins:                       # scanners differ: vendor, reconstruction kernel, d
   ct-03: {vendor: PHILIPS, kernel: bone, slice_mm: 3}
   ct-04: {vendor: TOSHIBA, kernel: standard, hu_offset: 8}
 
-local_baseline: true                # also run the same twins without any exchange, and report the margin
+local_baseline: true         # also run local-only training, and report the difference

@@ -33,7 +33,7 @@ variants:
     device: &unheard {relearn: false, adapt: 0, quarantine: false, alarm_drop: 0}
     mixing: metropolis
   no-twin-own-head: {device: *unheard, mixing: metropolis, transfer: fedper}      # no site shares its last layer
-  alone: {partners: none}                                                         # a twin, but no neighbours
+  local: {method: local}                                                          # a twin, but no neighbours
 
   dose:
     incidents: &dose

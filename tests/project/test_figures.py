@@ -12,6 +12,7 @@ from types import ModuleType
 
 import pytest
 
+from p2pftl.compare.run_matrix import load_variants
 from p2pftl.scenario.load import load_scenario
 
 ROOT = Path(__file__).parents[2]
@@ -115,5 +116,5 @@ def test_every_source_system_has_a_page_with_a_quick_version_that_can_be_run(fol
     assert scenario.variants
     assert one.stated
     assert all(low <= mean <= high for mean, low, high in one.stated.values())
-    known = {"base", "local", "pooled", *scenario.variants}
+    known = {"local", "pooled", *(row.name for row in load_variants(ROOT / one.words[1], ()))}
     assert {variant for variant, _ in one.stated} <= known

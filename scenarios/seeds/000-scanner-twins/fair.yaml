@@ -27,37 +27,37 @@ twins:
   ct-08: {vendor: TOSHIBA, kernel: standard, slice_mm: 3, speed: 0.7}
   ct-09: {vendor: PHILIPS, kernel: soft, dose: 0.7, slice_mm: 3}   # has no twin
 
-variants:                       # base is gossip with the head from class sums
-  server: &server {partners: none, cloud: &cloud {use: fedavg, wait: 10, deadline: 5}}
-  fed3r: {<<: *server, knowledge: fed3r, rounds: 1}
-  alone: {partners: none}
+variants:                       # the scenario itself, gossip-lda, is gossip with a closed-form head (LDA)
+  server: &server {method: fedavg, cloud: {wait: 10, deadline: 5}}
+  fed3r: {<<: *server, method: fed3r, rounds: 1}
+  local: {method: local}
   # a head that is trained
   gossip: {knowledge: null}
   fedavg: &fedavg {<<: *server, knowledge: null}
   fedavg-tuned: {<<: *fedavg, fine_tune: 3}
-  fedavgm: {<<: *fedavg, cloud: {<<: *cloud, use: fedavgm}}
-  fedadam: {<<: *fedavg, cloud: {<<: *cloud, use: fedadam}}
-  scaffold: {<<: *server, knowledge: scaffold}
-  clustered: {<<: *fedavg, cloud: {<<: *cloud, use: clustered}}
-  dpfl: {knowledge: null, gate: collaborators, aggregator: neighbourhood_fedavg, topology: &complete {use: complete, twins: 8}}
-  dflmoe: &dflmoe {knowledge: {use: experts, gate: linear}, aggregator: keep_own, topology: *complete}
+  fedavgm: {<<: *fedavg, method: fedavgm}
+  fedadam: {<<: *fedavg, method: fedadam}
+  scaffold: {<<: *server, method: scaffold}
+  clustered: {<<: *fedavg, method: clustered}
+  dpfl: {method: dpfl, knowledge: null, topology: &complete {use: complete, twins: 8}}
+  dflmoe: &dflmoe {method: dflmoe, knowledge: {gate: linear}, topology: *complete}
   dflmoe-attention: {<<: *dflmoe, knowledge: experts}
-  alone-trained: {knowledge: null, partners: none}
+  local-trained: {method: local, knowledge: null}
   # all layers are trained
   gossip-all: {transfer: &all {use: fixbn, after: 0}}
   server-all: {<<: *server, transfer: *all}
   # one epoch for the body, not the authors' five: about as many steps as the others have
-  dfedpgp: &dfedpgp {knowledge: null, transfer: {use: dfedpgp, body_epochs: 1, head_lr_factor: 1}, aggregator: push_sum, partners: {use: epidemic, s: 5}, topology: *complete}
-  dfedpgp-slow: {<<: *dfedpgp, transfer: {use: dfedpgp, body_epochs: 1}}   # the head at a hundredth of the rate, as the authors have it
+  dfedpgp: &dfedpgp {method: dfedpgp, knowledge: null, transfer: {body_epochs: 1, head_lr_factor: 1}, partners: {use: epidemic, s: 5}, topology: *complete}
+  dfedpgp-slow: {<<: *dfedpgp, transfer: {body_epochs: 1}}   # the head at a hundredth of the rate, as the authors have it
 
 tune:
   trials: 4
   metric: loss                  # accuracy on so few validation patients is mostly chance
   values: {training.lr: [0.03, 0.1, 0.3, 0.6]}
   variants:
-    base: &shrink {training.lr: [0.1], knowledge.shrink: [0.003, 0.02, 0.1, 0.5]}   # on fixed layers the rate does not matter
+    gossip-lda: &shrink {training.lr: [0.1], knowledge.shrink: [0.003, 0.02, 0.1, 0.5]}   # on fixed layers the rate does not matter
     server: *shrink
-    alone: *shrink
+    local: *shrink
     fed3r: {training.lr: [0.1], knowledge.penalty: [0.0001, 0.001, 0.01, 0.1]}
     fedavgm: {training.lr: [0.1, 0.3], cloud.momentum: [0.5, 0.9]}
     fedadam: {training.lr: [0.1, 0.3], cloud.lr: [0.03, 0.1]}

@@ -26,8 +26,8 @@ twins:
   ct-08: {vendor: TOSHIBA, kernel: standard, slice_mm: 3}
   ct-09: {vendor: PHILIPS, kernel: soft, dose: 0.7, slice_mm: 3}   # has no twin
 
-variants:                       # base is gossip without faults
-  fedavg: &fedavg {partners: none, cloud: {use: fedavg, wait: 10, deadline: 5}}
+variants:                       # the scenario itself is gossip without faults
+  fedavg: &fedavg {method: fedavg, cloud: {wait: 10, deadline: 5}}
   # per cent of the twins are off at any time; every 6 s others are drawn
   gossip-absent-30: {incidents: &some [{kind: absences, share: 0.3, length: 6, until: 300}]}
   fedavg-absent-30: {<<: *fedavg, incidents: *some}

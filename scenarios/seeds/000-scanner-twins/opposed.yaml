@@ -10,14 +10,14 @@ topology: {use: complete, twins: 6}
 data: {use: synthetic_ct, task: consolidation, patients: 144, slices: 2, test: 0.33, permuted_labels: [ct-02, ct-04, ct-06]}
 transfer: head
 training: {lr: 0.02, batch: 8, epochs: 2}
-partners: none
-cloud: {use: clustered, after: 3}
+method: clustered
+cloud: {after: 3}
 previews: false
 
 variants:
   single-linkage: {cloud: {linkage: single}}
-  ifca: {cloud: {use: ifca, k: 2}}
-  fedavg: {cloud: {use: fedavg}}
-  averaging: {cloud: null, partners: all}
-  def-kt: {cloud: null, partners: pairs, knowledge: mutual, aggregator: keep_own}
-  local: {cloud: null}
+  ifca: {method: ifca, cloud: {k: 2}}
+  fedavg: {method: fedavg}
+  averaging: {method: gossip}
+  def-kt: {method: def_kt}
+  local: {method: local}

@@ -33,10 +33,10 @@ incidents:
 variants:
   distil: {knowledge: distil}
   features: {knowledge: {use: distil, weight: 0, features: 1}}                          # feature distillation alone
-  mutual: {knowledge: mutual, aggregator: keep_own, partners: pairs}                    # Def-KT
-  similar: {knowledge: similar, aggregator: keep_own}                                   # KD-PDFL
-  prototypes: {knowledge: {use: prototypes, share_model: true}}                              # FedProto, models share_model
-  proxy: {knowledge: proxy, partners: one_peer_exponential, aggregator: adopt}          # ProxyFL
-  brain-torrent: {knowledge: null, topology: {use: complete, twins: 8}, aggregator: neighbourhood_fedavg}
+  mutual: {method: def_kt}
+  similar: {method: kd_pdfl}
+  prototypes: {method: fedproto, knowledge: {share_model: true}}
+  proxy: {method: proxyfl}
+  brain-torrent: {method: braintorrent, knowledge: null, topology: {use: complete, twins: 8}}
   adapters: {model: {adapters: 16}, transfer: adapters}
-  swarm-leader: {knowledge: null, partners: none, cloud: {use: swarm_leader, wait: 10, deadline: 5}}
+  swarm-leader: {method: swarm_leader, knowledge: null, cloud: {wait: 10, deadline: 5}}

@@ -27,8 +27,8 @@ twins:
   ct-08: {vendor: TOSHIBA, kernel: standard, slice_mm: 3, speed: 0.7}
   ct-09: {vendor: PHILIPS, kernel: soft, dose: 0.7, slice_mm: 3}   # has no twin
 
-variants:                       # base is gossip with the head from class sums
-  server: &server {partners: none, cloud: {use: fedavg, wait: 10, deadline: 5}}
+variants:                       # the scenario itself, gossip-lda, is gossip with a closed-form head (LDA)
+  server: &server {method: fedavg, cloud: {wait: 10, deadline: 5}}
   gossip: {knowledge: null}     # these three have a head that is trained
   fedavg: {<<: *server, knowledge: null}
-  clustered: {knowledge: null, partners: none, cloud: {use: clustered, wait: 10, deadline: 5}}
+  clustered: {<<: *server, method: clustered, knowledge: null}

@@ -23,30 +23,30 @@ pace: {use: synchronous, deadline: 30}
 evaluate: {every: 12}
 save_predictions: true          # for intervals over patients
 
-variants:                       # base is gossip with the head from class sums
-  server: &server {partners: none, cloud: &cloud {use: fedavg, wait: 60, deadline: 30}}
-  fed3r: {<<: *server, knowledge: fed3r, rounds: 1}
-  alone: {partners: none}
+variants:                       # the scenario itself, gossip-lda, is gossip with a closed-form head (LDA)
+  server: &server {method: fedavg, cloud: {wait: 60, deadline: 30}}
+  fed3r: {<<: *server, method: fed3r, rounds: 1}
+  local: {method: local}
   # a head that is trained
   gossip: {knowledge: null}
   fedavg: &fedavg {<<: *server, knowledge: null}
   fedavg-tuned: {<<: *fedavg, fine_tune: 3}
-  fedavgm: {<<: *fedavg, cloud: {<<: *cloud, use: fedavgm}}
-  fedadam: {<<: *fedavg, cloud: {<<: *cloud, use: fedadam}}
-  scaffold: {<<: *server, knowledge: scaffold}
-  clustered: {<<: *fedavg, cloud: {<<: *cloud, use: clustered}}
-  dpfl: {knowledge: null, gate: collaborators, aggregator: neighbourhood_fedavg, topology: &complete {use: complete, twins: 5}}
-  dflmoe: {knowledge: {use: experts, gate: linear}, aggregator: keep_own, topology: *complete}
-  alone-trained: {knowledge: null, partners: none}
+  fedavgm: {<<: *fedavg, method: fedavgm}
+  fedadam: {<<: *fedavg, method: fedadam}
+  scaffold: {<<: *server, method: scaffold}
+  clustered: {<<: *fedavg, method: clustered}
+  dpfl: {method: dpfl, knowledge: null, topology: &complete {use: complete, twins: 5}}
+  dflmoe: {method: dflmoe, knowledge: {gate: linear}, topology: *complete}
+  local-trained: {method: local, knowledge: null}
 
 tune:
   trials: 4
   metric: loss                  # accuracy on so few validation patients is mostly chance
   values: {training.lr: [0.001, 0.003, 0.01, 0.03]}
   variants:
-    base: &shrink {training.lr: [0.01], knowledge.shrink: [0.05, 0.2, 0.5, 0.8]}   # on fixed layers the rate does not matter
+    gossip-lda: &shrink {training.lr: [0.01], knowledge.shrink: [0.05, 0.2, 0.5, 0.8]}   # on fixed layers the rate does not matter
     server: *shrink
-    alone: *shrink
+    local: *shrink
     fed3r: {training.lr: [0.01], knowledge.penalty: [0.01, 0.03, 0.1, 0.5]}
     fedavgm: {training.lr: [0.003, 0.01], cloud.momentum: [0.5, 0.9]}
     fedadam: {training.lr: [0.003, 0.01], cloud.lr: [0.003, 0.01]}

@@ -1,4 +1,4 @@
-# What masks cost under dropouts: the gossip of faults.yaml, with and without masks. Synthetic data.
+# What secure aggregation costs under dropouts: the gossip of faults.yaml, with and without it. Synthetic data.
 # p2pftl compare scenarios/seeds/000-scanner-twins/secure-aggregation.yaml; docs/secure-aggregation.md says what came of it.
 name: secagg
 seed: 1
@@ -28,8 +28,8 @@ twins:
   ct-08: {vendor: TOSHIBA, kernel: standard, slice_mm: 3}
   ct-09: {vendor: PHILIPS, kernel: soft, dose: 0.7, slice_mm: 3}   # has no twin
 
-variants:                       # base is without masks
-  masked: {secure_aggregation: {k: 3}}
-  local: {partners: none}
+variants:                       # the scenario itself is plain gossip
+  secure: {secure_aggregation: {k: 3}}
+  local: {method: local}
   no-faults: &calm {incidents: [], links: {loss: 0}}
-  no-faults-masked: {<<: *calm, secure_aggregation: {k: 3}}
+  no-faults-secure: {<<: *calm, secure_aggregation: {k: 3}}

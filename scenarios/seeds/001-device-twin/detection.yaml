@@ -10,7 +10,7 @@ data:
   patients: 120                            # half of them healthy
   slices: 2
   size: 256
-task: {use: detection, stages: 3, proposals: 128, sampled: 64}   # stages: 1 is the single-stage control
+task: {use: detection, stages: 3, proposals: 128, sampled: 64}   # stages: 1 is the single-stage baseline
 training: {optimizer: adam, lr: 0.001, batch: 2, flip: true, shift: 16, reset_optimizer: false}
 evaluate: {every: 2}
 twins:

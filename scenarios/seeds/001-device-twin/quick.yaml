@@ -1,4 +1,4 @@
-# Two hospitals look for nodules under gossip, cascade against single stages, and with the gate of the device twin open. Phantoms: synthetic data.
+# Two hospitals look for nodules under gossip, cascade against single stages, and with the gate of the device twin open. Synthetic data.
 #   p2pftl compare scenarios/seeds/001-device-twin/quick.yaml --target map_50=0.3
 # Two seeds, small images and few of them: this shows that all of it runs, and decides nothing. full.yaml is for that. See README.md beside this file.
 name: device-twin-quick

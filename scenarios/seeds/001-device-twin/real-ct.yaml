@@ -6,7 +6,7 @@ seed: 1
 seeds: [1]
 rounds: 6
 topology: {use: ring, twins: 2}
-pooled: true                               # one patient with a tumour is left to learn from: there is nobody to exchange with
+method: pooled                             # one patient with a tumour is left to learn from: there is nobody to exchange with
 data:
   use: dicom_boxes
   path: ../../../../shared/data/dicom_ct

@@ -1,4 +1,4 @@
-# The universal model (text 002) on ten domains: six of real images (../shared/data), four of phantoms. Get the data first: docs/data.md.
+# The universal model on ten domains: six of real images (../shared/data), four of synthetic CT. Get the data first: docs/data.md.
 # `p2pftl compare full.yaml --unit twins` runs stage 0 first (full-stage0.yaml), then all variants; see docs/universal.md.
 name: universal-full
 rounds: 6
@@ -35,13 +35,12 @@ twins:
 source: {scenario: full-stage0.yaml, overlap: true}
 task: {use: universal, width: 16}
 transfer: fedper
-partners: none
+method: universal
 training: {optimizer: adam, lr: 0.002, epochs: 5, flip: true, shift: 2}
 cloud:
-  use: universal
   steps: 400
   lr: 0.001
-  images:  # without labels, and of no twin: the last fifth of the patients of four real sources, and phantoms drawn for the cloud
+  images:  # without labels, and of no twin: the last fifth of the patients of four real sources, and synthetic CT drawn for the cloud
     use: domains
     size: 64
     domains:
@@ -53,9 +52,8 @@ cloud:
 evaluate: {every: 6}
 tune: {trials: 2, values: {training.lr: [0.0007, 0.002]}}
 variants:
-  masked-only: {transfer: head, cloud: null}
-  local: {cloud: null}
+  masked-only: {method: local, transfer: head}
+  local: {method: local}
   gossip:  # no cloud: averaging with two neighbours
-    cloud: null
-    partners: all
+    method: gossip
     topology: {use: ring, names: [body-ct, hand-head, covid-ct, cancer-ct, pneumonia-xray, kernels-ct, nodules, glass, opacities, lesions]}

@@ -1,4 +1,4 @@
-# The universal model (text 002) in small: eight twins, each with a question and patients of its own, learn one encoder.
+# The universal model in small: eight twins, each with a question and patients of its own, learn one encoder.
 # `p2pftl compare quick.yaml --unit twins` runs stage 0 first (stage0.yaml), then all variants; see docs/universal.md.
 name: universal-quick
 rounds: 4
@@ -33,12 +33,12 @@ twins:
 source: {scenario: stage0.yaml, overlap: true}  # the same patients trained on, other ones tested on
 task: {use: universal, width: 16}
 transfer: fedper
-partners: none
+method: universal
 training: {optimizer: adam, lr: 0.002, epochs: 10, flip: true, shift: 2}
-cloud: {use: universal, steps: 48, images: {use: synthetic_ct, task: lesion_type, patients: 32}}
+cloud: {steps: 48, images: {use: synthetic_ct, task: lesion_type, patients: 32}}
 variants:
-  masked-only: {transfer: head, cloud: null}
-  local: {cloud: null}
+  masked-only: {method: local, transfer: head}
+  local: {method: local}
   averaging: {cloud: {mode: average}}
   random: {source: null}
-  masked-longer: {task: {use: masked_images, width: 16}, transfer: full, cloud: null, partners: all}  # from E0, as many epochs
+  masked-longer: {task: {use: masked_images, width: 16}, transfer: full, method: gossip}  # from E0, as many epochs

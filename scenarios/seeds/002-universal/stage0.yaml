@@ -30,5 +30,5 @@ twins:
   lesions-sharp: {vendor: GE, kernel: bone, dose: 0.5}
   lesions-soft: {vendor: PHILIPS, kernel: soft, kvp: 100.0}
 task: {use: masked_images, width: 16, unit: 8, ratio: 0.6}
-pooled: true
+method: pooled
 training: {optimizer: adam, lr: 0.002, steps: 150, flip: true}

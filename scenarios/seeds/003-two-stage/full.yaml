@@ -1,4 +1,4 @@
-# Two-stage federated transfer learning (text 003) on real lung CT: SARS-CoV-2 CT-scan (CC BY-NC-SA 4.0), blocks of 8 files as patients.
+# Two-stage federated transfer learning on real lung CT: SARS-CoV-2 CT-scan (CC BY-NC-SA 4.0), blocks of 8 files as patients.
 # Stage 1, one site: normal, benign or malignant lung on other CT, from ImageNet weights (stage-1-ct.yaml). Stage 2: COVID-19 or not.
 # Data: docs/data.md. The set has no patient ids, so neighbours in the list may be one patient: they are never split.
 name: two-stage
@@ -19,11 +19,11 @@ training: {optimizer: adam, lr: 1.0e-4, batch: 16, epochs: 1, shift: 4, flip: tr
 evaluate: {every: 8}
 knowledge: {use: lda, shrink: 0.5, towards: diagonal, renew: 1.0}
 save_predictions: true         # for intervals over patients
-variants:                      # base: neighbours average all layers, and add up class sums for the head
-  server: &server {partners: none, cloud: {use: fedavg, every: 1}}
+variants:                      # the scenario itself, gossip-lda: neighbours average all layers, with a closed-form head
+  server: &server {method: fedavg}
   fedavg: {<<: *server, knowledge: null}         # as in the paper: the head is trained too
-  scratch: {source: null}                        # base without stage 1
-  local: {partners: none}                        # nobody talks to anybody
-  pooled: {partners: none, pooled: true}         # all studies in one place
+  scratch: {source: null}                        # gossip-lda without stage 1
+  local: {method: local}                         # nobody talks to anybody
+  pooled: {method: pooled}                       # all studies in one place
 tune: {trials: 2, metric: loss, values: {training.lr: [1.0e-4, 3.0e-4]}}
 seeds: [1, 2, 3]

@@ -1,4 +1,4 @@
-# Stage 1 of quick.yaml: one site learns to tell consolidation from normal lung on phantoms. Synthetic.
+# Stage 1 of quick.yaml: one site learns to tell consolidation from normal lung on synthetic CT.
 # Another task than stage 2 (ground glass), and other patients: its seed follows from stage 2's and is another one.
 name: stage-1
 rounds: 6
