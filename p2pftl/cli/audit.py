@@ -26,7 +26,7 @@ def audit(
         ),
     ] = 8,
 ) -> int:
-    """Attack the models of a run: do they tell which patients they were trained on?"""
+    """Run membership inference attacks against the models of a run."""
     if shadows % 2 or shadows == 2:
         problem = f"--shadows is {shadows}, and every patient is in half of them"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="use an even number from 4, or 0")

@@ -8,6 +8,8 @@ from typing import Annotated
 
 import typer
 
+ADVANCED = "Advanced options"
+
 
 class Executor(StrEnum):
     """Where the twins of a run are computed."""
@@ -47,18 +49,23 @@ Jobs = Annotated[
     int | None,
     typer.Option(
         min=1,
+        metavar="N",
         help="Runs at a time; if not given, one per core with the local executor, else one.",
         show_default=False,
+        rich_help_panel=ADVANCED,
     ),
 ]
 ExecutorOption = Annotated[
-    Executor, typer.Option(help="Compute each run in one process (local) or in Ray actors.")
+    Executor,
+    typer.Option(
+        help="Compute each run in one process (local) or in Ray actors.", rich_help_panel=ADVANCED
+    ),
 ]
 Baseline = Annotated[
     str | None,
     typer.Option(
         metavar="NAME",
-        help="Compare the others with this variant; the first if not given.",
+        help="Compare the others with this method or variant; the first if not given.",
         show_default=False,
     ),
 ]
@@ -68,6 +75,7 @@ Target = Annotated[
         metavar="METRIC=VALUE",
         help="Show when each variant reached this value: accuracy=0.9.",
         show_default=False,
+        rich_help_panel=ADVANCED,
     ),
 ]
 Out = Annotated[
@@ -83,8 +91,9 @@ Bounds = Annotated[
     bool,
     typer.Option(
         "--bounds",
-        help="Also run twins that learn alone, and one twin with all studies; show how much of the"
-        " gap between them each variant closes.",
+        help="Also run the methods local and pooled, and show how much of the gap between them"
+        " each variant closes.",
+        rich_help_panel=ADVANCED,
     ),
 ]
 Twins = Annotated[
@@ -93,6 +102,7 @@ Twins = Annotated[
         metavar="NAMES",
         help="Count the results of these twins only: ct-02,ct-03.",
         show_default=False,
+        rich_help_panel=ADVANCED,
     ),
 ]
 ExcludedTwins = Annotated[
@@ -102,6 +112,7 @@ ExcludedTwins = Annotated[
         metavar="NAMES",
         help="Count the results of all twins except these.",
         show_default=False,
+        rich_help_panel=ADVANCED,
     ),
 ]
 Reference = Annotated[
@@ -110,6 +121,7 @@ Reference = Annotated[
         metavar="NAME",
         help="Show the loss of every variant against this one.",
         show_default=False,
+        rich_help_panel=ADVANCED,
     ),
 ]
 Variants = Annotated[
@@ -131,7 +143,10 @@ Methods = Annotated[
 ]
 UnitOption = Annotated[
     StatisticalUnit,
-    typer.Option(help="Test differences over the seeds only, or over the twins as well."),
+    typer.Option(
+        help="Test differences over the seeds only, or over the twins as well.",
+        rich_help_panel=ADVANCED,
+    ),
 ]
 Quiet = Annotated[bool, typer.Option("--quiet", "-q", help="Print the result only.")]
 
@@ -154,7 +169,7 @@ def compare(
     out: Out = None,
     quiet: Quiet = False,
 ) -> int:
-    """Run every variant of a scenario with every seed, and report which is better.
+    """Compare methods or variants of a scenario over several seeds.
 
     After an interrupt, the same command continues.
     """
@@ -206,7 +221,7 @@ def sweep(
     out: Out = None,
     quiet: Quiet = False,
 ) -> int:
-    """Run a scenario at every point of a grid with every seed, and compare the points.
+    """Compare a scenario at every point of a parameter grid, over several seeds.
 
     After an interrupt, the same command continues.
     """

@@ -60,7 +60,7 @@ def figures(
         ),
     ] = None,
 ) -> int:
-    """Write the charts of a run or a comparison for a paper: PDF, SVG, PNG, the numbers as CSV."""
+    """Write the charts of a run or comparison as PDF, SVG, PNG and CSV."""
     from p2pftl.report.figures.figure import FORMATS, make_file_name
     from p2pftl.report.figures.folder import FIGURES_FOLDER, record_figure
     from p2pftl.results.formatting import format_count

@@ -23,7 +23,7 @@ def keys(
     ],
     out: Annotated[Path, typer.Option(metavar="DIR", help="Folder of the keys.")] = Path("keys"),
 ) -> int:
-    """Make the keys with which participants sign and seal messages: NAME.key and NAME.pub."""
+    """Generate key pairs for signing and encrypting messages."""
     from p2pftl.protocol.security.key_files import PRIVATE_SUFFIX, PUBLIC_SUFFIX, write_key_files
     from p2pftl.protocol.security.keys import PrivateKeys
     from p2pftl.scenario.schema import NAME_PATTERN

@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from p2pftl import codes
+from p2pftl import __version__, codes
 from p2pftl.cli import audit, compare, figures, keys, models
-from p2pftl.cli.compare import Executor
+from p2pftl.cli.compare import ADVANCED, Executor
 from p2pftl.cli.scanner import commands as twin
 from p2pftl.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.policy_files import locate_own_error
@@ -60,8 +60,21 @@ class RayStart(StrEnum):
     plain = "plain"
 
 
+def _hide_flag_types(command: Any, ctx: Any) -> None:
+    """Keep typer from showing `<bool>` beside flags, which take no value."""
+    for parameter in command.get_params(ctx):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for subcommand in getattr(command, "commands", {}).values():
+        _hide_flag_types(subcommand, ctx)
+
+
 class ErrorHandlingGroup(TyperGroup):
     """Command group that reports every error in one line and with an exit code."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        _hide_flag_types(self, ctx)
+        return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -108,19 +121,12 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
+    context_settings={"help_option_names": ["-h", "--help"]},
     help=(
-        "Digital twins of CT scanners that learn from each other, peer to peer. Start with"
-        " [bold]p2pftl new NAME[/bold]."
+        "Decentralised federated transfer learning for CT, simulated with digital twins of"
+        " scanners. Start with [bold]p2pftl new NAME --data FOLDER[/bold]."
     ),
 )
-app.add_typer(twin.app, name="twin")
-app.command()(compare.compare)
-app.command()(compare.sweep)
-app.command()(figures.figures)
-app.command()(keys.keys)
-app.command()(models.predict)
-app.command()(models.export)
-app.command()(audit.audit)
 
 ScenarioFile = Annotated[
     Path, typer.Argument(metavar="FILE", help="The scenario, a YAML file.", show_default=False)
@@ -149,10 +155,11 @@ Method = Annotated[
         show_default=False,
     ),
 ]
-Seed = Annotated[int | None, typer.Option(min=0, help="Change the seed.", show_default=False)]
+Seed = Annotated[
+    int | None, typer.Option(min=0, metavar="N", help="Change the seed.", show_default=False)
+]
 
 
-@app.command()
 def run(
     file: Annotated[
         Path,
@@ -173,11 +180,21 @@ def run(
         ),
     ] = None,
     executor: Annotated[
-        Executor, typer.Option(help="Compute the twins in Ray actors, or all in this process.")
+        Executor,
+        typer.Option(
+            help="Compute the twins in Ray actors, or all in this process.",
+            rich_help_panel=ADVANCED,
+        ),
     ] = Executor.ray,
     address: Annotated[
         str | None,
-        typer.Option(envvar="RAY_ADDRESS", help="Use this Ray cluster.", show_default=False),
+        typer.Option(
+            metavar="HOST:PORT",
+            envvar="RAY_ADDRESS",
+            help="Use this Ray cluster.",
+            show_default=False,
+            rich_help_panel=ADVANCED,
+        ),
     ] = None,
     ray_start: Annotated[
         RayStart,
@@ -187,12 +204,21 @@ def run(
     ] = RayStart.fast,
     workers: Annotated[
         int | None,
-        typer.Option(min=1, help="Number of Ray actors for all twins.", show_default=False),
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Number of Ray actors for all twins.",
+            show_default=False,
+            rich_help_panel=ADVANCED,
+        ),
     ] = None,
     twins_per_actor: Annotated[
         str | None,
         typer.Option(
-            metavar="K|auto", help="Number of twins in each Ray actor.", show_default=False
+            metavar="K|auto",
+            help="Number of twins in each Ray actor.",
+            show_default=False,
+            rich_help_panel=ADVANCED,
         ),
     ] = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print the result only.")] = False,
@@ -213,6 +239,7 @@ def run(
             metavar="TIME",
             parser=_parse_duration,
             help="Save the run and end it after this time, such as 3h50m; exit code 124.",
+            rich_help_panel=ADVANCED,
             show_default=False,
         ),
     ] = None,
@@ -254,7 +281,6 @@ def run(
         )
 
 
-@app.command()
 def validate(
     file: ScenarioFile,
     settings: Settings = None,
@@ -280,7 +306,6 @@ def validate(
     return 0
 
 
-@app.command()
 def plan(
     file: ScenarioFile,
     settings: Settings = None,
@@ -288,7 +313,7 @@ def plan(
     variant: Variant = None,
     seed: Seed = None,
 ) -> int:
-    """Show the plan of a scenario: graph, data, bytes, virtual time, incidents."""
+    """Show method, data split, graph and predicted cost, without training."""
     scenario = _load_scenario(file, settings, method, variant, seed)
     _print_policy_files(scenario)
     from p2pftl.runner import run as runner
@@ -296,7 +321,6 @@ def plan(
     return runner.show_plan(scenario)
 
 
-@app.command()
 def topology(
     file: Annotated[
         Path,
@@ -313,7 +337,10 @@ def topology(
         ),
     ] = None,
     round: Annotated[
-        int, typer.Option(min=0, help="Round to show of a topology that changes over time.")
+        int,
+        typer.Option(
+            min=0, metavar="N", help="Round to show of a topology that changes over time."
+        ),
     ] = 0,
     seed: Seed = None,
     audit: Annotated[
@@ -321,8 +348,8 @@ def topology(
         typer.Option(
             min=1,
             metavar="ROUNDS",
-            help="Say whose values a curious twin can work out in so many rounds of gossip,"
-            " without and with masks.",
+            help="Show whose models an honest-but-curious twin can reconstruct in so many rounds,"
+            " with and without secure aggregation.",
             show_default=False,
         ),
     ] = None,
@@ -340,7 +367,6 @@ def topology(
     return runner.show_topology(file, out, round, seed, audit)
 
 
-@app.command()
 def schema() -> int:
     """Print the JSON schema of a scenario, for editors."""
     import json
@@ -351,7 +377,6 @@ def schema() -> int:
     return 0
 
 
-@app.command()
 def new(
     name: Annotated[
         str,
@@ -373,13 +398,13 @@ def new(
     return 0
 
 
-@app.command()
 def replay(
     folder: RunFolderArgument,
     speed: Annotated[
         float | None,
         typer.Option(
             min=0,
+            metavar="FACTOR",
             help="Speed relative to the run: 10 is ten times as fast, 0 shows the end at once.",
             show_default=False,
         ),
@@ -391,7 +416,6 @@ def replay(
     return runner.replay_run(folder, speed)
 
 
-@app.command()
 def report(folder: RunFolderArgument) -> int:
     """Write the report of a run again, from its events."""
     from p2pftl.runner import run as runner
@@ -399,13 +423,34 @@ def report(folder: RunFolderArgument) -> int:
     return runner.rebuild_report(folder)
 
 
-@app.command()
-def version() -> int:
-    """Print the version."""
-    from p2pftl import __version__
+def _print_version(asked: bool) -> None:
+    if asked:
+        print_text(f"p2pftl {__version__}")
+        raise typer.Exit
 
-    print_text(f"p2pftl {__version__}")
-    return 0
+
+@app.callback()
+def _read_global_options(
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", callback=_print_version, is_eager=True, help="Print the version."
+        ),
+    ] = False,
+) -> None:
+    pass
+
+
+for panel, commands in {
+    "Get started": (new, plan, run),
+    "Compare methods": (compare.compare, compare.sweep),
+    "Use the results": (models.predict, models.export, report, figures.figures, replay),
+    "Check a scenario": (validate, topology, schema),
+    "Privacy and security": (audit.audit, keys.keys),
+}.items():
+    for command in commands:
+        app.command(rich_help_panel=panel)(command)
+app.add_typer(twin.app, name="twin", rich_help_panel="Monitor scanners")
 
 
 def main() -> None:

@@ -16,7 +16,10 @@ from p2pftl.registry import find_policy
 from p2pftl.terminal_text import format_count, print_text
 
 Trust = Annotated[
-    bool, typer.Option("--trust", help="Let it build its network with any installed package.")
+    bool,
+    typer.Option(
+        "--trust", help="Allow the model file to build its network with any installed package."
+    ),
 ]
 
 
@@ -49,7 +52,7 @@ def predict(
     force: Annotated[bool, typer.Option("--force", help="Overwrite table and masks.")] = False,
     trust: Trust = False,
 ) -> int:
-    """Let a trained model answer for files, and write a table; of a segmentation also masks."""
+    """Predict with a trained model; write a table, and masks for segmentation."""
     from p2pftl.inference.prediction import predict_files
     from p2pftl.inference.trained_model import load_model, make_write_error
 
@@ -102,11 +105,16 @@ def export(
         typer.Option(help="Export the curves to this tracker, not the models.", show_default=False),
     ] = None,
     uri: Annotated[
-        str, typer.Option(help="Server or database of MLflow; else mlflow.db.", show_default=False)
+        str,
+        typer.Option(
+            metavar="ADDRESS",
+            help="Server or database of MLflow; else mlflow.db.",
+            show_default=False,
+        ),
     ] = "",
     trust: Trust = False,
 ) -> int:
-    """Export models to files that answer the same without p2pftl, or curves to a tracker."""
+    """Export models (PyTorch, TorchScript, ONNX), or curves to a tracker."""
     if uri and to is not TrackerName.mlflow:
         raise UsageError(
             codes.INVALID_OPTIONS, "--uri is for MLflow only", fix="give --to mlflow, or no --uri"

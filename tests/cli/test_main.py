@@ -155,14 +155,13 @@ def test_no_arguments_show_help_and_exit_2() -> None:
             "new",
             "replay",
             "report",
-            "version",
         )
     )
 
 
 @pytest.mark.parametrize(
     "command",
-    ["run", "validate", "plan", "topology", "schema", "new", "replay", "report", "version"],
+    ["run", "validate", "plan", "topology", "schema", "new", "replay", "report"],
 )
 def test_every_command_has_help(command: str) -> None:
     code, out, _ = run_command(command, "--help")
@@ -171,7 +170,23 @@ def test_every_command_has_help(command: str) -> None:
 
 
 def test_version_is_the_package_s() -> None:
-    assert run_command("version")[:2] == (0, f"p2pftl {__version__}")
+    assert run_command("--version")[:2] == (0, f"p2pftl {__version__}")
+
+
+@pytest.mark.parametrize("command", ["", "run", "compare", "twin", "twin watch"])
+def test_short_help_works_and_flags_show_no_type(command: str) -> None:
+    code, out, _ = run_command(*command.split(), "-h")
+    assert code == 0
+    assert "--help" in out
+    assert "bool" not in out
+
+
+def test_help_begins_with_new_plan_and_run_and_sets_expert_options_apart() -> None:
+    commands = re.findall(r"^│ ([a-z]+) ", run_command("--help")[1], re.MULTILINE)
+    assert commands[:3] == ["new", "plan", "run"]
+    usual, _, advanced = run_command("run", "--help")[1].partition("Advanced options")
+    assert "--out" in usual
+    assert "--workers" in advanced
 
 
 def test_schema_is_json() -> None:
@@ -253,7 +268,7 @@ def test_debugging_shows_everything(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_launcher_equals_the_command(tmp_path: Path) -> None:
     launched = subprocess.run(
-        [sys.executable, ROOT / "cli.py", "version"],
+        [sys.executable, ROOT / "cli.py", "--version"],
         capture_output=True,
         text=True,
         cwd=tmp_path,
@@ -300,7 +315,7 @@ def test_a_reader_that_leaves_early_sees_no_traceback() -> None:
     assert process.returncode == 1
 
 
-@pytest.mark.parametrize("arguments", ["version", "validate nowhere.yaml", "--help", "nonsense"])
+@pytest.mark.parametrize("arguments", ["--version", "validate nowhere.yaml", "--help", "nonsense"])
 @pytest.mark.parametrize("streams", [">&-", "2>&-", ">&- 2>&-", ">/dev/full"])
 def test_closed_or_full_streams_give_no_traceback(arguments: str, streams: str) -> None:
     line = f"{COMMAND[0]} {COMMAND[1]} {arguments} {streams}"
@@ -314,7 +329,7 @@ def test_closed_or_full_streams_give_no_traceback(arguments: str, streams: str) 
 
 
 def test_a_full_disk_is_no_defect_to_report() -> None:
-    line = f"{COMMAND[0]} {COMMAND[1]} version >/dev/full"
+    line = f"{COMMAND[0]} {COMMAND[1]} --version >/dev/full"
     found = subprocess.run(
         ["bash", "-c", line], capture_output=True, text=True, env=QUIET, check=False
     )
