@@ -1,6 +1,4 @@
-"""What all tests share: a machine that may be slow, the same examples every time, and phantoms
-drawn once.
-"""
+"""Shared test settings and fixtures: deterministic examples, and synthetic CT drawn once."""
 
 from __future__ import annotations
 
@@ -48,12 +46,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def synthetic_cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Cache of the phantoms that this session draws, in one process or several.
+    """Cache of the synthetic CT that this session draws, in one process or several.
 
     What is in it costs nothing to use again.
     """
     own = tmp_path_factory.getbasetemp()
-    folder = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "phantoms"
+    folder = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "synthetic"
     folder.mkdir(exist_ok=True)
     return folder
 
@@ -68,7 +66,7 @@ def short() -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def real_data() -> Path:
-    """The folder of real files (shared/data/README.md), which is no part of the repository."""
+    """The folder of real files (`P2PFTL_DATA`), which is no part of the repository."""
     folder = Path(os.environ.get("P2PFTL_DATA") or Path(__file__).parents[2] / "shared" / "data")
     if not folder.is_dir():
         pytest.skip(f"no real data at {folder}; set P2PFTL_DATA")

@@ -1,4 +1,4 @@
-"""The command `audit`: membership inference against the models of a run."""
+"""Define the `audit` command: membership inference against the models of a run."""
 
 from __future__ import annotations
 

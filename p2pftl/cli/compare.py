@@ -1,4 +1,4 @@
-"""The commands `p2pftl compare` and `p2pftl sweep`; main.py handles their errors."""
+"""Define the `compare` and `sweep` commands."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ADVANCED = "Advanced options"
 
 
 class Executor(StrEnum):
-    """Where the twins of a run are computed."""
+    """Backend that computes the twins of a run."""
 
     ray = "ray"
     local = "local"

@@ -1,4 +1,4 @@
-"""The command `p2pftl figures`; main.py handles its errors."""
+"""Define the `figures` command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command `p2pftl keys`; main.py handles its errors."""
+"""Define the `keys` command."""
 
 from __future__ import annotations
 

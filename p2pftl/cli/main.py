@@ -1,4 +1,4 @@
-"""The command line `p2pftl`.
+"""Define the `p2pftl` command line and its error handling.
 
 Each command reads its options, calls one function and returns the exit code: 0 done, 2 invalid
 input, 3 done but degraded, 130 interrupted, 1 any other error. Slow imports are inside the

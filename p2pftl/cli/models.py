@@ -1,4 +1,4 @@
-"""The commands `predict` and `export`, for the models and curves of a run."""
+"""Define the `predict` and `export` commands."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Trust = Annotated[
 
 
 class ExportFormat(StrEnum):
-    """What a model is exported as."""
+    """File format of an exported model."""
 
     torch = "torch"
     torchscript = "torchscript"
@@ -32,7 +32,7 @@ class ExportFormat(StrEnum):
 
 
 class TrackerName(StrEnum):
-    """Where the curves of a run are exported to."""
+    """Experiment tracker that receives the curves of a run."""
 
     tensorboard = "tensorboard"
     mlflow = "mlflow"

@@ -1,4 +1,4 @@
-"""Bounds of a comparison: the local-only baseline (lower) and pooled training (upper)."""
+"""Add the local-only baseline and pooled training to a comparison as its bounds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`p2pftl compare` and `p2pftl sweep`: plan all runs, run the missing ones, write the tables."""
+"""Run `p2pftl compare` and `p2pftl sweep`: plan the runs, run the missing ones, write tables."""
 
 from __future__ import annotations
 
@@ -362,8 +362,8 @@ def _read_run_result(
 def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSelection:
     """Return the twins that --twins or --except select.
 
-    Unless --twins names them, twins that lie in any variant count in none, so that the same twins
-    are compared.
+    Unless --twins names them, twins that attack in any variant count in none, so that the same
+    twins are compared.
 
     Raises:
         UsageError: E613 if both are given, a name is unknown or no twin is left

@@ -1,4 +1,4 @@
-"""Checks that all variants of a seed have the same conditions, before anything runs.
+"""Check that all variants of a seed run under equal conditions, before any training.
 
 Conditions are the first parameters, the test images, the studies and the training budget.
 """
@@ -42,7 +42,7 @@ class FairnessConditions:
         budget: epochs or steps per round, and batch size
         settings: settings that help any method, by key: those of the task that do not change the
             first parameters, the loss, and what adapts a common model to a twin's own patients
-        closed_form_head: whether the head is computed from class sums
+        closed_form_head: whether the head is closed-form (LDA or Fed3R)
         links: digest of the links between twins, and to the cloud
     """
 
@@ -114,7 +114,7 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
             **{f"task.{key}": value for key, value in settings.items() if key not in initial},
             "training.loss": training.loss,
             "training.own_prior": training.own_prior,
-            **({"fine_tune": scenario.fine_tune} if exchanges else {}),  # alone there is no other
+            **({"fine_tune": scenario.fine_tune} if exchanges else {}),  # else it changes nothing
         },
         closed_form_head=isinstance(scenario.knowledge, StatisticsHead),
         links=_hash_parts(
@@ -141,7 +141,7 @@ def describe_differences(conditions: FairnessConditions, baseline: FairnessCondi
         differences.append(f"has {conditions.budget} instead of {baseline.budget}")
     if conditions.closed_form_head != baseline.closed_form_head:
         has = "has a" if conditions.closed_form_head else "has no"
-        differences.append(f"{has} head from class sums (knowledge: lda or fed3r)")
+        differences.append(f"{has} closed-form head (knowledge: lda or fed3r)")
     if conditions.links != baseline.links:
         differences.append("has other links")
     differences += [

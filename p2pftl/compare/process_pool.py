@@ -1,4 +1,4 @@
-"""Runs the runs of a comparison in parallel, each in its own process.
+"""Execute the runs of a comparison in parallel processes.
 
 If it is interrupted, finished runs are kept, and the others can be run later.
 """
@@ -44,7 +44,7 @@ class FinishedProcess:
 
 @dataclass
 class RunProcessPool:
-    """Runs several runs at a time, each in its own process.
+    """Pool that executes each run in a process of its own.
 
     Attributes:
         executor: executor of each run, "local" or "ray"

@@ -1,4 +1,4 @@
-"""Runs of a comparison: every variant with every seed, each in the folder DIR/VARIANT/seed-N.
+"""Build the runs of a comparison: each variant with each seed, in DIR/VARIANT/seed-N.
 
 A source task is run once per seed for all variants, in DIR/source/NAME-.../seed-N.
 """

@@ -1,4 +1,4 @@
-"""Search of each variant's own settings on validation data, with the same number of trials."""
+"""Tune each variant's hyperparameters on validation data, with equal numbers of trials."""
 
 from __future__ import annotations
 

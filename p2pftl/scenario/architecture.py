@@ -1,4 +1,4 @@
-"""The sections `task` and `model` alone, as a model file has them."""
+"""Parse the `task` and `model` sections stored in a model file."""
 
 from __future__ import annotations
 

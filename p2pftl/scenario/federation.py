@@ -1,4 +1,4 @@
-"""The participants of a run and the studies of each twin; all of a scenario but its network."""
+"""Build the federation of a scenario: participants, topology and data split, without a model."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ POOLED_TWIN = "pool"
 
 @dataclass(frozen=True, kw_only=True)
 class Federation:
-    """The participants of a run, their world and their studies.
+    """Participants of a run, their simulated network and their data shards.
 
     Attributes:
         scenario: the scenario, without settings that the run does not use
@@ -283,7 +283,7 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
 
     A pooled run has a single twin, without exchange, incidents, attacks, device and key files. A
     run without exchange needs no knowledge policy that adds shared parameters to the model, but it
-    keeps a head from class sums: what such a head gains must not count as a gain of exchange.
+    keeps a closed-form head: what such a head gains must not count as a gain of exchange.
     """
     if scenario.pooled:
         scenario = replace(

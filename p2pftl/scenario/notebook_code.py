@@ -1,4 +1,4 @@
-"""Classes and functions of a notebook as a Python file, so that a run can keep and ship them."""
+"""Write a notebook's classes and functions to a Python file that actors can import."""
 
 from __future__ import annotations
 

@@ -139,7 +139,7 @@ class ParticipantFactory:
         if self.own_classes or self.permuted_twins:
             return False
         knowledge = self.settings.knowledge
-        if isinstance(knowledge, Fed3R):  # later the cloud's class sums are out of date
+        if isinstance(knowledge, Fed3R):  # later the cloud's class statistics are out of date
             return not self.settings.has_exchange(knowledge.rounds)
         transfer = extend_transfer(self.transfer, knowledge)
         plans = [transfer.plan(r, self.layout) for r in range(self.settings.rounds)]

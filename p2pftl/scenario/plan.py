@@ -1,4 +1,4 @@
-"""The plan of a run: participants, data, network and predicted cost, before any training."""
+"""Plan a run before any training: participants, data, model and predicted cost."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ POLICIES = ("transfer", "knowledge", "aggregator", "codec", "partners", "pace", 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan(Federation):
-    """A federation and the network that it trains: everything that a run needs.
+    """A federation together with the model that it trains.
 
     Attributes:
         layout: parameter layout of a twin: its model, followed by the extra parameters of the
@@ -135,7 +135,7 @@ class Plan(Federation):
         return self.catalogue.synthetic and not self.scenario.pooled
 
     def without_exchange(self) -> Plan:
-        """Return the plan of a run in which the same twins train without any exchange."""
+        """Return the plan of the local-only baseline: the same twins, without any exchange."""
         scenario = drop_unused_settings(replace(self.scenario, partners=NoPartners(), cloud=None))
         layout = self.layout if scenario.knowledge else strip_extra_layout(self.layout)
         return replace(self, scenario=scenario, layout=layout)

@@ -1,4 +1,4 @@
-"""Noise and privacy loss of twins and of proxy models, computed before a scenario runs."""
+"""Calibrate the DP-SGD noise and privacy budget of twins and proxy models before a run."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from p2pftl.world.world import World
 
 @dataclass(frozen=True)
 class TwinPrivacy:
-    """What one twin is planned to spend.
+    """Planned privacy budget and noise mechanism of one twin.
 
     Attributes:
         mechanism: its units, sampling rate and noise

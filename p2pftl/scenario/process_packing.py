@@ -1,4 +1,4 @@
-"""Distribute the participants of a run to processes."""
+"""Assign the participants of a run to processes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ All processes together may need half of the machine's memory; the rest is for da
 
 @dataclass(frozen=True)
 class Packing:
-    """A distribution of participants to processes.
+    """An assignment of participants to processes.
 
     Attributes:
         workers: names of the participants in each process

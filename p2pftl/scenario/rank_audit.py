@@ -1,4 +1,4 @@
-"""The rank audit of a planned run or of a topology: who sends to whom, and what that gives away."""
+"""Find the models that an honest-but-curious twin can reconstruct in a planned run."""
 
 from __future__ import annotations
 
@@ -59,19 +59,19 @@ def describe_secure_aggregation(
 
 
 def audit_topology(topology: Topology, rounds: int) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Audit gossip with all neighbours and Metropolis weights, without and with masks."""
+    """Audit gossip with all neighbours and Metropolis weights, plain and secure."""
     settings = ProtocolSettings(
         "", 0, rounds, topology.names, WeightedMean(), Dense(), Metropolis(), Synchronous(),
         AllNeighbours(),
     )  # fmt: skip
-    masked = replace(settings, secure_aggregation=SecureAggregation())
-    return audit_exchange(settings, topology, {}), audit_exchange(masked, topology, {})
+    secure = replace(settings, secure_aggregation=SecureAggregation())
+    return audit_exchange(settings, topology, {}), audit_exchange(secure, topology, {})
 
 
 def audit_exchange(
     settings: ProtocolSettings, topology: Topology, samples: Mapping[str, int]
 ) -> dict[str, Any]:
-    """Audit the exchange of a run without faults, with or without masks as `settings` say.
+    """Audit the exchange of a run without faults, plain or secure as `settings` say.
 
     Args:
         settings: protocol of the run, with a linear aggregator
@@ -80,8 +80,8 @@ def audit_exchange(
 
     Returns:
         The fields of `RankAudit`, and: twins and planned_rounds, the size of the whole run; k,
-        None without masks; without_sum, the twins that get no sum in any audited round; aborted,
-        the share of all sums that masks do not allow.
+        None for plain gossip; without_sum, the twins that get no sum in any audited round; aborted,
+        the share of all sums that secure aggregation aborts.
     """
     from p2pftl.protocol.secure_aggregation.rank_audit import audit_rank  # it imports scipy
 
@@ -106,7 +106,7 @@ def audit_exchange(
 def _weight_senders(
     settings: ProtocolSettings, senders: Senders, directed: bool, samples: Mapping[str, int]
 ) -> dict[str, dict[str, float]]:
-    """Return the weights of one round by receiver, without the sums that masks do not allow."""
+    """Return the weights of one round by receiver, without the sums that secure aggregation aborts."""
     model, result = SharedModel(EMPTY_VECTOR), {}
     ends = {name: EdgeEnd(len(peers)) for name, peers in senders.items()}
     for name, peers in senders.items():

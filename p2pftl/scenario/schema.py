@@ -1,4 +1,4 @@
-"""The dataclasses of a scenario file. Their `Attributes:` are the help of `p2pftl schema`."""
+"""Define the keys of a scenario file. The `Attributes:` are the help of `p2pftl schema`."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 class TopologyPolicy(Protocol):
-    """A topology policy: a description from which the graph of the twins is built."""
+    """Interface of the policies that build the communication graph."""
 
     def build(self, seed: int) -> Topology: ...
 
@@ -100,7 +100,7 @@ Fraction = Annotated[float, Gt(0), Lt(0.9)]
 
 @dataclass(frozen=True)
 class DataSection:
-    """The studies, and how they are distributed to the twins.
+    """Data source, and its partition among the twins.
 
     Attributes:
         source: where the studies come from
@@ -125,7 +125,7 @@ class DataSection:
 
 @dataclass(frozen=True)
 class CloudSection:
-    """An optional server that merges the models of the twins.
+    """An optional server that aggregates the models of the twins.
 
     Attributes:
         coordinator: how the cloud merges the models
@@ -145,7 +145,7 @@ class CloudSection:
 
 @dataclass(frozen=True)
 class EvaluateSection:
-    """How often the models are evaluated, and which test leads.
+    """Evaluation frequency and primary test set.
 
     Attributes:
         every: number of rounds from one evaluation to the next
@@ -162,7 +162,7 @@ class EvaluateSection:
 
 @dataclass(frozen=True)
 class StopSection:
-    """When a run ends before its last round.
+    """Early stopping on a validation metric.
 
     Attributes:
         metric: metric on the validation data of the twins; their mean decides
@@ -178,7 +178,7 @@ class StopSection:
 
 @dataclass(frozen=True)
 class CheckpointSection:
-    """How often a run is saved.
+    """Checkpoint frequency.
 
     Attributes:
         every: number of rounds from one saved state of a twin to the next; after a crash it is
@@ -263,7 +263,7 @@ class DeviceSection:
 
 @dataclass(frozen=True)
 class TuningSection:
-    """Settings that `p2pftl compare` searches for each variant, on validation data.
+    """Hyperparameter search of `p2pftl compare`, for each variant on validation data.
 
     Attributes:
         values: values to try by key, such as `training.lr: [0.01, 0.1]`
@@ -284,7 +284,7 @@ class TuningSection:
 
 @dataclass(frozen=True)
 class Scenario:
-    """A scenario of peer-to-peer transfer learning between digital twins of CT scanners.
+    """A scenario of federated transfer learning between digital twins of CT scanners.
 
     Attributes:
         name: name of the scenario and of its run folder, by default the name of the file
@@ -299,7 +299,7 @@ class Scenario:
         source: another scenario that is run first and whose final model is the initial model of
             this one, null for none
         task: what the twins learn, such as classification or segmentation
-        training: how a twin trains on its own studies in a round
+        training: local training of a twin in each round
         fine_tune: number of rounds at the end in which twins train without exchange, so that each
             adapts the last merged model to its own patients
         privacy: differential privacy for the patients that twins train on, null for none
@@ -315,24 +315,25 @@ class Scenario:
         mixing: weight of each neighbour when models are merged
         gate: measures on the twin's validation data what each received model gains, and may reject
             it; null for none
-        update_filter: whether twins and cloud refuse models that honest training does not produce,
+        update_filter: whether twins and cloud reject anomalous updates before aggregation,
             such as inverted or huge ones
         cloud: an optional server that merges the models of the twins, null for none
-        secure_aggregation: pairwise masks, so that a twin gets only sums of its neighbours' models,
+        secure_aggregation: reveal to a twin only the sum of its neighbours' models,
             null for none
         links: latency, bandwidth and faults of the links between twins
         security: keys with which messages are signed, and whether messages are encrypted
         twins: settings of the scanners that differ from the standard scanner, by twin
         kernels: reconstruction kernels besides soft, standard, lung and bone, by name
         incidents: events that disturb the run, such as crashes and link failures, with their times
-        attacks: twins that lie, how, and when; mean scores are then those of the other twins
+        attacks: Byzantine twins and their attacks; mean scores are then those of the other twins
         evaluate: how often the models are evaluated, and which test leads
         stop: ends the run early when a metric does not improve any more, null for never
         metrics: additional metrics for classifiers
         checkpoint: how often the run is saved, to revive a twin or to resume the run
         device: a simulated scanner for every twin, null for none
         arrivals: new studies acquired during the run, null for a fixed set
-        local_baseline: also run all twins without any exchange, and report the difference
+        local_baseline: also run the local-only baseline, without any exchange, and report the
+            difference
         pooled: train a single twin on the training data of all twins, as an upper bound
         previews: whether the report shows one slice per twin, null for synthetic data only
         save_predictions: whether to record the predictions of each final model for every test

@@ -1,4 +1,4 @@
-"""The section `security` of a scenario."""
+"""Define the `security` section of a scenario."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class SecuritySection:
-    """Keys and encryption of the messages. Every message is signed; no result depends on these
-    keys.
+    """Signing keys and encryption of messages; no result depends on these settings.
 
     Attributes:
         keys: folder with the participants' keys, made by `p2pftl keys`; null for new keys in each
@@ -29,9 +28,9 @@ class SecuritySection:
     def describe(self) -> str:
         """Say with which keys messages are signed, and when they are encrypted."""
         keys = f"the keys in {self.keys}" if self.keys else "new keys"
-        encrypted = {
+        encryption = {
             "auto": "encrypted only on a cluster",
             "on": "encrypted",
             "off": "not encrypted",
         }
-        return f"messages signed with {keys}, {encrypted[self.encrypt]}"
+        return f"messages signed with {keys}, {encryption[self.encrypt]}"

@@ -1,4 +1,4 @@
-"""The section `source` of a scenario. This module does not import torch."""
+"""Define the `source` section of a scenario, without importing torch."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ MEAN_MODEL = "mean"
 
 @dataclass(frozen=True)
 class SourceTask:
-    """The source task of a transfer in two stages (ALGORITHMS.md §4, two-stage).
+    """The pretraining task of two-stage transfer learning.
 
     Attributes:
         scenario: file of the scenario that is run first

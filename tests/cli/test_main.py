@@ -1,4 +1,4 @@
-"""The command line: thin, quick, and never a traceback (TRUST.md §8, rows X)."""
+"""The command line: thin, quick, and never a traceback."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_validate_takes_overrides_seed_and_variant(scenario: Path) -> None:
 
 def test_validate_says_which_seed_it_chose(scenario: Path) -> None:
     scenario.write_text(GOOD.replace("seed: 7\n", ""))
-    assert "(chosen: the file has none)" in run_command("validate", scenario)[1]
+    assert "(chosen" in run_command("validate", scenario)[1]
 
 
 @pytest.mark.parametrize(

@@ -66,11 +66,11 @@ def test_methods_that_differ_in_exchange_alone_stand_on_the_same_footing(
         (["links.loss=0.2"], ["has other links"]),
         (
             ["knowledge=lda", "transfer=head"],
-            ["has a head from class sums (knowledge: lda or fed3r)"],
+            ["has a closed-form head (knowledge: lda or fed3r)"],
         ),
         (
             ["knowledge=fed3r"],
-            ["has a head from class sums (knowledge: lda or fed3r)"],
+            ["has a closed-form head (knowledge: lda or fed3r)"],
         ),
         (["fine_tune=1"], ["has fine_tune 1 instead of 0"]),
         (["training.own_prior=true"], ["has training.own_prior True instead of False"]),

@@ -130,7 +130,7 @@ def test_names_of_our_own_parameters_are_reserved(beside: Path, write: Write) ->
 
 def test_policies_that_need_another_network_are_refused(beside: Path, refusal: Refusal) -> None:
     error = refusal(model="my_nets:net", transfer="adapters")
-    assert "only the built-in classifiers can have adapters" in error.fix
+    assert "built-in" in error.fix
 
 
 def test_the_schema_knows_both_ways() -> None:

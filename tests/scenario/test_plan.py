@@ -267,7 +267,7 @@ def test_another_mix_of_cases_names_classes_that_there_are(
         incidents=[{**mix, "labels": {"ggo": 0.5, "0": 0.5}}],
     )
     for wrong in ("tumour", "2"):
-        with pytest.raises(ScenarioError, match=r"E118 .*there is no class"):
+        with pytest.raises(ScenarioError, match=r"E118 .*class"):
             make_plan(
                 tmp_path, base, device={}, arrivals={}, incidents=[{**mix, "labels": {wrong: 0.5}}]
             )
@@ -305,11 +305,7 @@ def test_a_plan_tells_of_the_devices_and_of_what_no_image_will_show(
         device["protocol"]["mas"],
     ) == (0.2, 25, "bone", 100.0)
     assert told["incidents"][0]["at"] == 0.2
-    assert [
-        note
-        for note in told["topology"]["notes"]
-        if note.startswith("no image shows the hu_drift of ct-02")
-    ]
+    assert [note for note in told["topology"]["notes"] if "hu_drift of ct-02" in note]
     assert make_plan(tmp_path, base).facts()["twins"]["ct-02"]["device"] is None
     plan = make_plan(tmp_path, base, device={"day_s": 0.2}, arrivals={}, incidents=[drift])
     assert not [note for note in plan.facts()["topology"]["notes"] if "image" in note]

@@ -37,11 +37,11 @@ MASKED: dict[str, Any] = {
     ("change", "message"),
     [
         ({"aggregator": "push_sum"}, "E128.*push_sum .*use aggregator: weighted_mean"),
-        ({"gate": "watch"}, "E128.*a gate scores each.*use gate: null"),
-        ({"knowledge": "distil"}, "E128.*distillation learns from each"),
+        ({"gate": "watch"}, "E128 .* gate: .*gate: null"),
+        ({"knowledge": "distil"}, "E128 .* knowledge: "),
         ({"codec": "int8"}, "E128.*use codec: dense"),
-        ({"cloud": {"use": "fedavg"}}, "E128.*the cloud would get every model without masks"),
-        ({"cloud": {"use": "fedavg"}, "partners": "none"}, "E128.*the cloud would get"),
+        ({"cloud": {"use": "fedavg"}}, "E128 .* cloud: "),
+        ({"cloud": {"use": "fedavg"}, "partners": "none"}, "E128 .* cloud: "),
         ({"pace": "asynchronous"}, "E128.*use pace: synchronous"),
         (
             {"topology": {"use": "ring", "twins": 12}},

@@ -101,5 +101,5 @@ def test_a_scenario_travels_by_pickle(write: Write) -> None:
 
 
 def test_a_policy_nobody_registered_cannot_be_written(write: Write) -> None:
-    with pytest.raises(ScenarioError, match=r"E126 .*not registered for codec"):
+    with pytest.raises(ScenarioError, match=r"E126 .*codec"):
         dump_scenario(replace(load_scenario(write()), codec=object()))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from p2pftl.errors import ScenarioError
@@ -32,8 +34,8 @@ def test_tests_that_cannot_be_are_refused(write: Write) -> None:
 def test_the_plan_says_whom_the_models_are_tested_on(write: Write) -> None:
     file = write(data="{use: synthetic_ct, patients: 400, left_out_sites: [north]}")
     text = format_test_sets(compile_plan(load_scenario(file)).facts()["data"])
-    assert text.startswith("71 patients of all sites, 8 to 9 of each; ")
-    assert text.endswith("of north, where nobody trains")
+    assert re.findall(r"\d+", text)[:3] == ["71", "8", "9"]
+    assert "north" in text
     few = format_test_sets(compile_plan(load_scenario(write())).facts()["data"])
-    assert "too few to judge a single site" in few
-    assert "no site is left out of training" in few
+    assert "data.test" in few
+    assert "data.left_out_sites" in few

@@ -1,4 +1,4 @@
-"""Metrics of a run by structure, or by whatever part a task reports, and by test patient."""
+"""Collect a run's metrics by test patient and by part, such as the anatomical structure."""
 
 from __future__ import annotations
 

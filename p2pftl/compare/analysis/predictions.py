@@ -1,4 +1,4 @@
-"""Predictions of a run's twins on the common test images, by image and by patient.
+"""Collect a run's predictions on the common test set, by image and by patient.
 
 The metrics can be computed with a weight for each patient, which a bootstrap over patients needs.
 """

@@ -1,4 +1,4 @@
-"""Losses of variants against a reference, and the ratio of two losses."""
+"""Compute the performance lost against a reference variant, and ratios of such losses."""
 
 from __future__ import annotations
 

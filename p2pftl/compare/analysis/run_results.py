@@ -1,4 +1,4 @@
-"""Results of one finished run of a comparison, read from its summary and its events."""
+"""Read the results of one finished run from its summary and events."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ COSTS = (
 """Costs of a run."""
 COST_METRICS = tuple(cost.key for cost in COSTS)
 ROUNDS_AT_TARGET = 2
-"""Number of consecutive evaluations that must reach the target (ALGORITHMS.md §13)."""
+"""Number of consecutive evaluations that must reach the target."""
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,7 @@ class RunResult:
         test_train_ratio: test images per training image; 0 for synthetic data, where every seed has
             new patients
         partial_scores: metrics that are reported by part and patient, the means over the twins
-        suspects: participants that were suspected of lying
+        suspects: participants that were suspected of attacks
         epsilon: the most that a twin spent with DP-SGD, 0 without
     """
 
@@ -294,7 +294,7 @@ def _average_evaluations(
     Args:
         curves: scores by twin
         history: history of the run
-        steps_over_time: time of each fit, and the steps of all twins until then
+        steps_over_time: time of each local training, and the steps of all twins until then
     """
     rounds: dict[int, dict[str, CurvePoint]] = defaultdict(dict)
     for twin, points in curves.items():

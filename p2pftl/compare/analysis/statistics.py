@@ -1,4 +1,4 @@
-"""Statistics of a comparison: intervals, paired tests and verdicts (ALGORITHMS.md §13)."""
+"""Compute confidence intervals, paired tests and verdicts; see docs/compare.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tables of a comparison: one per metric, with a row for each variant.
+"""Build the result tables of a comparison: one per metric, with a row for each variant.
 
 A row has the mean with its interval, the difference to the baseline and the verdict.
 """
@@ -524,12 +524,12 @@ def summarize_gaps(gaps: Mapping[str, GapClosed]) -> list[str]:
             limits = f" (95 % interval {100 * low:.0f} to {100 * high:.0f} %)"
         if gap.share < 0:
             lines.append(
-                f"{name} falls below learning alone by {-100 * gap.share:.0f} % of the gap to all"
-                f" studies in one place{limits}."
+                f"{name} falls below the local-only baseline by {-100 * gap.share:.0f} % of the gap"
+                f" to pooled training{limits}."
             )
         else:
             lines.append(
-                f"{name} closes {100 * gap.share:.0f} % of the gap between learning alone and all"
-                f" studies in one place{limits}."
+                f"{name} closes {100 * gap.share:.0f} % of the gap between the local-only baseline"
+                f" and pooled training{limits}."
             )
     return lines

@@ -1,4 +1,4 @@
-"""The numbers of a comparison's charts, which its page and its figures both draw."""
+"""Compute the data of a comparison's charts, for both the HTML page and the figures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Charts that compare variants: learning curves with bands over seeds, and means with intervals.
+"""Draw learning curves with bands over seeds, and means with confidence intervals.
 
 Colours are CSS variables of the report.
 """

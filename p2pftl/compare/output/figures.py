@@ -1,4 +1,4 @@
-"""The charts of a comparison's page as figures for a paper.
+"""Export the charts of a comparison as figures for a paper.
 
 A comparison saves their numbers beside its page. Computed again from the runs they could differ
 from the page, which depends on options and leaves out runs of an earlier scenario.

@@ -1,4 +1,4 @@
-"""Report section of a sweep: the results over an axis of numbers, and a table of the grid.
+"""Render the results of a sweep along a numeric axis and as a grid.
 
 A large grid also has learning curves here, in one drawing for each value of the first axis.
 """

@@ -1,4 +1,4 @@
-"""Report of a comparison: one HTML page with tables, verdicts, charts and checks.
+"""Render a comparison as one HTML page with tables, verdicts, charts and fairness checks.
 
 The page needs no network.
 """

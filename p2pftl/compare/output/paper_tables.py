@@ -1,4 +1,4 @@
-"""The tables of a comparison for a paper, in Markdown and LaTeX: an overview and one per metric."""
+"""Write the tables of a comparison as Markdown and LaTeX."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Results by structure, or by whatever part a task reports, with intervals over the patients."""
+"""Report results by part, such as the anatomical structure, with intervals over patients."""
 
 from __future__ import annotations
 

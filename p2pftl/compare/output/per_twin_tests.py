@@ -1,7 +1,6 @@
-"""Tests over the twins instead of over the seeds, where every twin has a domain of its own.
+"""Test differences over twins instead of seeds, where each twin has its own domain.
 
-Further seeds of a twin are no further twins, so a twin's value is its mean over the seeds
-(ALGORITHMS.md section 8).
+Further seeds of a twin are no further twins, so a twin's value is its mean over the seeds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Progress of a comparison: a table of runs on a terminal, else a line for each finished run."""
+"""Show the progress of a comparison: a live table on a terminal, else one line per run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MAX_SEED_COLUMNS = 12
 
 
 class ComparisonProgress:
-    """Shows the progress of a comparison.
+    """Progress display of a comparison.
 
     Args:
         cells: all runs; those of source tasks come first

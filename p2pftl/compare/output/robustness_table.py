@@ -1,4 +1,4 @@
-"""The section of a comparison on attackers and privacy: what each variant faced and noticed."""
+"""Report attacks, defences and privacy budgets of each variant in a comparison."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pftl.scenario.schema import Scenario
 
 
 def render_robustness_table(results: ComparisonResults) -> str:
-    """Render a row for each variant; "" without attacks, suspects, masks and DP-SGD."""
+    """Render a row for each variant; "" without attacks, suspects and privacy measures."""
     variants = [variant for variant in results.variants if results.runs_by_variant[variant.name]]
     has_attackers = any(each.scenario.attacks for each in variants) or any(
         run.suspects for run in results.runs
@@ -52,7 +52,7 @@ def _describe_attackers(scenario: Scenario, runs: Sequence[RunResult]) -> dict[s
     attackers = set(facts.get("attacks", ()))
     named = sum(len(run.suspects & attackers) for run in runs)
     defence = (
-        ["update_filter"] if scenario.update_filter and not scenario.secure_aggregation else []
+        ["update filter"] if scenario.update_filter and not scenario.secure_aggregation else []
     )
     defence.append(get_policy_name(scenario.aggregator))
     if scenario.cloud:
@@ -67,7 +67,7 @@ def _describe_attackers(scenario: Scenario, runs: Sequence[RunResult]) -> dict[s
 
 def _describe_privacy(scenario: Scenario, runs: Sequence[RunResult]) -> str:
     words = (
-        [f"masks, sums of at least {scenario.secure_aggregation.k}"]
+        [f"secure aggregation, sums of at least {scenario.secure_aggregation.k}"]
         if scenario.secure_aggregation
         else []
     )

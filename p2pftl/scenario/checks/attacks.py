@@ -1,4 +1,4 @@
-"""Checks of the scripted attacks against the rest of a scenario."""
+"""Validate scripted Byzantine attacks against the rest of a scenario."""
 
 from __future__ import annotations
 
@@ -58,7 +58,12 @@ def find_attack_mistakes(scenario: Scenario, twins: Sequence[str]) -> Iterator[M
                 "use an attack on the model, such as sign_flip",
             )
     if scenario.attacks and list_attackers(scenario.attacks) >= set(twins):
-        yield codes.NO_HONEST_TWIN, ("attacks",), "all twins lie", "leave at least one twin honest"
+        yield (
+            codes.NO_HONEST_TWIN,
+            ("attacks",),
+            "all twins are attackers",
+            "leave at least one twin honest",
+        )
     if len(set(list_triggers(scenario.attacks))) > 1:
         problem = "there are different backdoors, and a run measures the success of one"
         yield (

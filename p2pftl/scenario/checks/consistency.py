@@ -1,4 +1,4 @@
-"""Checks of a scenario across keys: unknown twins, missing weights, policies that do not fit."""
+"""Validate a scenario across keys: unknown twins, missing weights, incompatible policies."""
 
 from __future__ import annotations
 
@@ -204,7 +204,7 @@ def _check_personal_part(scenario: Scenario) -> Iterator[Contradiction]:
 
 
 def _check_dfedpgp(scenario: Scenario) -> Iterator[Contradiction]:
-    """Check that bodies travel by push-sum, or not at all as in a control run."""
+    """Check that bodies travel by push-sum, or not at all as in the local-only baseline."""
     if not isinstance(scenario.transfer, DFedPGP):
         return
     if scenario.cloud is not None:
@@ -342,7 +342,7 @@ def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
             ("training",),
             name == "scaffold"
             and (scenario.training.optimizer != "sgd" or not scenario.training.reset_optimizer),
-            "scaffold finds the mean gradient of a fit from how far SGD moved the model",
+            "scaffold finds the mean gradient from how far SGD moved the model in a round",
             "use optimizer: sgd and reset_optimizer: true",
         ),
         (
@@ -356,7 +356,7 @@ def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
             name in ("scaffold", "fed3r")
             and scenario.cloud is not None
             and scenario.cloud.every > 1,
-            f"{name} needs the cloud's answer before the next fit",
+            f"{name} needs the cloud's answer before the next round",
             "use every: 1",
         ),
         (
@@ -518,7 +518,7 @@ def _check_device_incidents(scenario: Scenario) -> Iterator[Contradiction]:
         if any(affects_images(fault.kind, fault.params) for fault in faults) and data in _GREY_DATA:
             problem = f"{kind} changes CT numbers, but the images of data: {data} have none"
             yield Contradiction(
-                codes.CONFLICTING_SETTINGS, path, problem, "use phantom or dicom data"
+                codes.CONFLICTING_SETTINGS, path, problem, "use synthetic_ct or dicom data"
             )
         elif scenario.device is None:
             problem = f"{kind} needs simulated scanners, but the scenario has none"
@@ -542,7 +542,7 @@ def _check_protocol_changes(scenario: Scenario) -> Iterator[Contradiction]:
     if rescans and type(scenario.data.source).load_anatomy is DataSource.load_anatomy:
         problem, fix = (
             "existing images cannot be scanned anew",
-            "use phantom or synthetic_emphysema",
+            "use synthetic_ct or synthetic_emphysema",
         )
         yield Contradiction(codes.CONFLICTING_SETTINGS, ("arrivals", "rescan_test"), problem, fix)
     if scenario.evaluate.recovery_threshold is not None and not (rescans and scenario.device):

@@ -1,4 +1,4 @@
-"""Checks and facts about the simulated scanners of a plan and the faults that they get."""
+"""Validate and describe the simulated scanners of a plan and their faults."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def _check_studies(
             codes.NEEDS_HU_AND_SPACING,
             problem,
             where=where,
-            fix="remove it, or use phantom or dicom data",
+            fix="remove it, or use synthetic_ct or dicom data",
         )
     if (
         scenario.arrivals is not None
@@ -150,7 +150,7 @@ def _check_studies(
             codes.CONFLICTING_SETTINGS,
             problem,
             where=where,
-            fix="use phantom data, or leave `arrivals` out",
+            fix="use synthetic_ct data, or leave `arrivals` out",
         )
     for name in fault.params.get("labels", {}):
         known = name in catalogue.classes or (

@@ -1,4 +1,4 @@
-"""Checks of scenarios in which every twin has a domain of its own."""
+"""Validate scenarios in which every twin has its own data domain."""
 
 from __future__ import annotations
 

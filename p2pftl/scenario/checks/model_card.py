@@ -1,4 +1,4 @@
-"""Checks of a model's card: a file from elsewhere may say anything."""
+"""Validate the metadata of an untrusted model file."""
 
 from __future__ import annotations
 

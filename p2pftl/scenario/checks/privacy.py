@@ -1,4 +1,4 @@
-"""Settings of a scenario through which patients would reach a model past the noise of DP-SGD."""
+"""Reject settings that would leak patient data past the noise of DP-SGD."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How many attackers the merging of a scenario stands, and whether its attacks stay within that."""
+"""Compare the scripted attackers with the number that the aggregation rules tolerate."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
 
 
 def _list_colluding(scenario: Scenario, *, silent: bool) -> list[frozenset[str]]:
-    """Return the twins that are silent, or else that lie, at the start of each such attack."""
+    """Return the twins that are silent, or else that attack, at the start of each such attack."""
     attacks = [item for item in scenario.attacks if isinstance(item.attack, Silence) == silent]
     return [
         list_attackers(item for item in attacks if item.is_active(first.at)) for first in attacks

@@ -1,4 +1,4 @@
-"""What cannot go together with pairwise masks."""
+"""Reject settings that are incompatible with secure aggregation."""
 
 from __future__ import annotations
 
@@ -24,33 +24,35 @@ def find_secure_aggregation_conflicts(scenario: Scenario) -> Iterator[tuple[KeyP
     if scenario.secure_aggregation is None or scenario.pooled:
         return
     if scenario.cloud is not None:
-        yield ("cloud",), "the cloud would get every model without masks", _fix("cloud: null")
+        yield ("cloud",), "the cloud would get every single model", _fix("cloud: null")
     if isinstance(scenario.partners, NoPartners):
         return
     if not vars(type(scenario.aggregator)).get("linear"):
         name = find_registered_name("aggregator", scenario.aggregator) or "this aggregator"
-        problem = f"{name} needs each neighbour's model, but masks show only their sum"
+        problem = f"{name} needs each neighbour's model, but only their sum is revealed"
         yield ("aggregator",), problem, _fix("aggregator: weighted_mean")
     if scenario.gate is not None:
-        problem = "a gate scores each neighbour's model, but masks show only their sum"
+        problem = "a gate scores each neighbour's model, but only their sum is revealed"
         yield ("gate",), problem, _fix("gate: null")
     if scenario.knowledge is not None and not has_extra_parameters(scenario.knowledge):
-        problem = "distillation learns from each neighbour's model, but masks show only their sum"
+        problem = "distillation learns from each neighbour's model, but only their sum is revealed"
         yield ("knowledge",), problem, _fix("knowledge: null, proxy or prototypes")
     if not isinstance(scenario.codec, Dense):
-        problem = "masks need every value in 64 bits, so this codec would have no effect"
+        problem = (
+            "secure aggregation needs every value in 64 bits, so this codec would have no effect"
+        )
         yield ("codec",), problem, _fix("codec: dense")
     if not scenario.pace.lockstep:
         problem = (
-            "a masked sum needs neighbours that answer in one round, but this pace never waits"
+            "a secure sum needs neighbours that answer in one round, but this pace never waits"
         )
         yield ("pace",), problem, _fix("pace: synchronous")
     if scenario.attacks:
-        yield ("attacks",), "scripted attackers do not send under masks", _fix("attacks: []")
+        yield ("attacks",), "scripted attackers do not use secure aggregation", _fix("attacks: []")
 
 
 def find_small_neighbourhoods(scenario: Scenario, topology: Topology) -> Iterator[tuple[str, str]]:
-    """Yield problem and fix if some twins never have a number of senders that masks allow."""
+    """Yield problem and fix if some twins never have a number of senders that a secure sum allows."""
     secure_aggregation = scenario.secure_aggregation
     if secure_aggregation is None or scenario.pooled or isinstance(scenario.partners, NoPartners):
         return
@@ -73,7 +75,7 @@ def find_small_neighbourhoods(scenario: Scenario, topology: Topology) -> Iterato
 
 
 def _fix(setting: str) -> str:
-    return f"use {setting}, or leave masks out"
+    return f"use {setting}, or leave secure_aggregation out"
 
 
 def _list_twins(counts: dict[str, int]) -> str:

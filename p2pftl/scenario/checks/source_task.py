@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 def prepare_source_scenario(source: Scenario, target: Scenario) -> Scenario:
     """Return the scenario `source` with the settings for a run as the source task of `target`.
 
-    It runs without control run and variants, and saves all models. Its seed is derived from that of
-    the target, because with the same seed simulated patients would be the same. With `overlap` the
-    seeds are equal, so that both scenarios distribute the studies in the same way and have the same
-    test set. A domain that the target leaves out is left out here, too.
+    It runs without local-only baseline and variants, and saves all models. Its seed is derived from
+    that of the target, because with the same seed simulated patients would be the same. With
+    `overlap` the seeds are equal, so that both scenarios distribute the studies in the same way and
+    have the same test set. A domain that the target leaves out is left out here, too.
     """
     assert target.source is not None
     seed = target.seed if target.source.overlap else derive_seed(target.seed, "source")

@@ -1,4 +1,4 @@
-"""Checks of a scenario against what its task says of itself."""
+"""Validate a scenario against the requirements of its task."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Forms: create dataclasses from the plain values of a scenario file.
+"""Validate plain YAML values with pydantic and convert them to dataclasses.
 
 The fields of a dataclass are the allowed keys, its annotations the rules, its docstring the help.
 Values are checked strictly by pydantic: the text "3" is not a number. A policy is imported only
@@ -75,7 +75,7 @@ def make_validation_error(
 
 
 class Form(BaseModel):
-    """Base class of all forms; refuses unknown keys."""
+    """Base class of the generated pydantic models; rejects unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, protected_namespaces=())
 

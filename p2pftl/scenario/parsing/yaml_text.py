@@ -70,7 +70,7 @@ class Document:
 
 
 class ScalarError(Exception):
-    """A scalar that is not allowed because it could be misunderstood."""
+    """An ambiguous YAML scalar, such as `010` or a date."""
 
     def __init__(self, code: str, problem: str, fix: str) -> None:
         super().__init__(code)

@@ -299,7 +299,7 @@ def test_the_page_is_sound_and_says_what_matters(scenario: Scenario) -> None:
     assert len(re.findall(r'aria-label="Confusion matrix of ', text)) == 4
 
 
-def test_the_page_says_who_lied_and_who_was_suspected(scenario: Scenario) -> None:
+def test_the_page_says_who_attacked_and_who_was_suspected(scenario: Scenario) -> None:
     assert "Attackers and privacy" not in render_comparison_page(results(scenario, [1]), ABOUT)
     noisy = "{update_filter: false, attacks: [{use: noise, twins: [ct-01]}]}"
     variants = f"variants={{base: {{}}, noisy: {noisy}}}"
@@ -311,7 +311,7 @@ def test_the_page_says_who_lied_and_who_was_suspected(scenario: Scenario) -> Non
     page = sound(render_comparison_page(ComparisonResults(rows, runs, "base"), ABOUT))
     text = re.sub(r"(<[^>]+>)+", "|", page)
     assert (
-        "|base|none|update_filter, weighted_mean|0 of 0|0|epsilon 7.5 per patient|0 of 2|" in text
+        "|base|none|update filter, weighted_mean|0 of 0|0|epsilon 7.5 per patient|0 of 2|" in text
     )
     assert re.search(
         r"\|noisy\|ct-01 attacks with noise[^|]*\|weighted_mean\|1 of 2\|1\|.*1 of 2", text

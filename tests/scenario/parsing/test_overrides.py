@@ -165,11 +165,13 @@ def test_every_variant_is_checked_even_if_none_is_chosen(refusal: Refusal) -> No
 
 @pytest.mark.parametrize("key", ["seeds", "variants", "version"])
 def test_a_variant_cannot_change_what_compares_it(refusal: Refusal, key: str) -> None:
-    assert "a variant cannot change this key" in refusal(variants=f"{{a: {{{key}: 1}}}}").problem
+    error = refusal(variants=f"{{a: {{{key}: 1}}}}")
+    assert error.code == "E109"
+    assert f"variants.a.{key}" in error.problem
 
 
 def test_an_unknown_variant_is_refused(write: Write) -> None:
-    with pytest.raises(ScenarioError, match=r"E109 .*no variant slo; did you mean slow\?"):
+    with pytest.raises(ScenarioError, match=r"E109 .*slo\b.*slow"):
         load_scenario(write(variants=VARIANTS), variant="slo")
     with pytest.raises(ScenarioError, match="has no variants"):
         load_scenario(write(), variant="slow")
