@@ -40,6 +40,7 @@ simulate: $(READY)
 check: $(READY)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/python tests/project/check_source.py
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 

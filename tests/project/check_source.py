@@ -1,0 +1,52 @@
+"""Check the rules for the package that ruff and import-linter do not have; run by `make check`."""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+PACKAGE = Path(__file__).parents[2] / "p2pftl"
+MAX_FILES_PER_FOLDER = 20
+FORBIDDEN_BUILTINS = {"compile", "__import__"}  # ruff covers eval and exec
+FORBIDDEN_TEXT = {
+    r"\"E\d{3}\"(?![^\n]*\"\"\")": "error code as a literal; use p2pftl.codes",
+    r"\b(?!README)[A-Z_]{4,}\.md\b": "refers to a file that is not in the repository",
+    r"(?i)\bliars?\b": "write attacker or Byzantine node",
+}
+
+
+def find_faults(package: Path) -> Iterator[str]:
+    """Yield "place: problem" for each violation."""
+    files = sorted(package.rglob("*.py"))
+    for folder, count in Counter(file.parent for file in files).items():
+        if count > MAX_FILES_PER_FOLDER:
+            yield f"{folder}: {count} files; allowed: {MAX_FILES_PER_FOLDER}"
+    for file in files:
+        text = file.read_text("utf-8")
+        tree = ast.parse(text)
+        is_subpackage = file.name == "__init__.py" and file.parent != package
+        if is_subpackage and "May import" not in (ast.get_docstring(tree) or ""):
+            yield f"{file}:1: say what the package holds, and what it 'May import'"
+        for node in ast.walk(tree):
+            yield from (f"{file}:{problem}" for problem in _check_node(node))
+        for pattern, problem in FORBIDDEN_TEXT.items() if file.name != "codes.py" else ():
+            for match in re.finditer(pattern, text):
+                yield f"{file}:{text.count(chr(10), 0, match.start()) + 1}: {problem}"
+
+
+def _check_node(node: ast.AST) -> Iterator[str]:
+    match node:
+        case ast.Call(func=ast.Name(id=name)) if name in FORBIDDEN_BUILTINS:
+            yield f"{node.lineno}: {name} runs text as code"
+        case ast.keyword(arg=str(name)) if name.startswith("_"):
+            yield f"{node.lineno}: private argument {name}"
+        case ast.keyword(arg="allow_pickle", value=value) if ast.unparse(value) != "False":
+            yield f"{node.lineno}: nothing may be unpickled"
+
+
+if __name__ == "__main__":
+    sys.exit("\n".join(find_faults(PACKAGE)) or 0)

@@ -1,0 +1,44 @@
+"""The core imports no heavy library, and the source checks of `make check` can fail."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.project.check_source import MAX_FILES_PER_FOLDER, find_faults
+
+CORE = ("protocol.twin", "protocol.cloud", "simulation.local", "simulation.conductor")
+
+
+def test_the_core_loads_without_ray_rich_pydantic_typer_and_torch() -> None:
+    program = (
+        f"import sys, {', '.join(f'p2pftl.{module}' for module in CORE)};"
+        "print({'ray', 'rich', 'pydantic', 'typer', 'torch'} & set(sys.modules))"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == "set()"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "compile(text, 'f', 'exec')",
+        "ray.init(_temp_dir=folder)",
+        "np.load(file, allow_pickle=True)",
+        'raise Error("E118")',
+        "# see TRUST.md",
+        "# a liar",
+    ],
+)
+def test_a_forbidden_line_is_found(tmp_path: Path, line: str) -> None:
+    (tmp_path / "module.py").write_text(f"re.compile(pattern)\n{line}\n")
+    assert [fault.split(":")[1] for fault in find_faults(tmp_path)] == ["2"]
+
+
+def test_a_crowded_folder_and_an_undescribed_package_are_found(tmp_path: Path) -> None:
+    (tmp_path / "part").mkdir()
+    for name in ("__init__", *range(MAX_FILES_PER_FOLDER)):
+        (tmp_path / "part" / f"{name}.py").touch()
+    assert len(list(find_faults(tmp_path))) == 2
