@@ -1,66 +1,73 @@
 # `make run` and `make test` need nothing but Python 3.11+, git and make: each sets up .venv first.
+# `make run` installs only the package; the developer tools come with `make test` or `make check`.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/ready
+DEV := $(VENV)/dev-ready
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 OUT ?=
 
 export OMP_NUM_THREADS ?= 1
 
 .PHONY: setup run test test-all seeds-quick simulate check guard bench bench-full docs dist clean
 
-setup: $(READY)
+setup: $(DEV)
 
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "p2pftl needs Python 3.11 or newer, this is " + sys.version.split()[0])'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[compressed,dev]'
-	touch $(READY)
+	$(INSTALL) --editable .
+	touch $@
+
+$(DEV): $(READY)
+	$(INSTALL) --editable '.[compressed,dev]'
+	touch $@
 
 run: $(READY)
 	$(BIN)/p2pftl run scenarios/quickstart.yaml $(if $(OUT),--out $(OUT))
 
-test: $(READY)
+test: $(DEV)
 	@# With PYTHONDONTWRITEBYTECODE, as in many containers, each process of a test would compile it anew.
 	$(BIN)/python -m compileall -q p2pftl
 	$(BIN)/python -m pytest -n 2 --dist loadgroup
 
 test-all: $(VENV)/docs-ready seeds-quick
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[mlflow,wandb]'
+	$(INSTALL) --editable '.[mlflow,wandb]'
 	@# dp-accounting asks for an older attrs than ours, and works with ours
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --no-deps dp-accounting dm-tree
+	$(INSTALL) --no-deps dp-accounting dm-tree
 	$(BIN)/python -m pytest -m 'slow or not slow'
 
 seeds-quick: $(READY)
 	$(BIN)/python docs/figures.py
 
-simulate: $(READY)
+simulate: $(DEV)
 	$(BIN)/python -m tests.fault_simulator $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(FIRST),--first $(FIRST))
 
-check: $(READY)
+check: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/python tests/project/check_source.py
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 
-guard: $(READY)
+guard: $(DEV)
 	$(BIN)/python -m benchmarks.guard $(or $(BASE),HEAD)
 
-bench: $(READY)
+bench: $(DEV)
 	$(BIN)/python -m benchmarks.suite --out $(or $(OUT),bench.json)
 
-bench-full: $(READY)
+bench-full: $(DEV)
 	$(BIN)/python -m benchmarks.suite --full --out $(or $(OUT),bench-full.json)
 
-$(VENV)/docs-ready: $(READY)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[docs]'
+$(VENV)/docs-ready: $(DEV)
+	$(INSTALL) --editable '.[docs]'
 	touch $@
 
 docs: $(VENV)/docs-ready
 	$(BIN)/python -m mkdocs build --site-dir $(or $(OUT),site)
 
-dist: $(READY)
+dist: $(DEV)
 	$(BIN)/python -m build --outdir $(or $(OUT),dist)
 
 clean:
