@@ -17,7 +17,6 @@ import tempfile
 from pathlib import Path
 
 from PIL import Image
-from rich._export_format import CONSOLE_SVG_FORMAT
 from rich.console import Console
 
 from p2pftl.report.terminal.live import LiveDisplay
@@ -60,14 +59,12 @@ def terminal(run: Path, share: float) -> str:
         clock[0] = wall
         live(event)
     console.print(live.draw(WIDTH, HEIGHT))
-    # no font from elsewhere
-    plain = re.sub(r"@font-face \{\{.*?\}\}", "", CONSOLE_SVG_FORMAT, flags=re.DOTALL)
     assert live.run_state.plan is not None
-    return console.export_svg(
-        title=f"p2pftl run {live.run_state.plan.name}.yaml",
-        code_format=plain.replace("Fira Code, ", ""),
-        unique_id="p2pftl",
+    drawing = console.export_svg(
+        title=f"p2pftl run {live.run_state.plan.name}.yaml", unique_id="p2pftl"
     )
+    # no font from elsewhere
+    return re.sub(r"@font-face \{.*?\}", "", drawing, flags=re.DOTALL).replace("Fira Code, ", "")
 
 
 def photograph(page: Path, picture: Path, pixels: tuple[int, int] = PAGE) -> None:
