@@ -106,7 +106,7 @@ def audit_exchange(
 def _weight_senders(
     settings: ProtocolSettings, senders: Senders, directed: bool, samples: Mapping[str, int]
 ) -> dict[str, dict[str, float]]:
-    """Return the weights of one round by receiver, without the sums that secure aggregation aborts."""
+    """Return the weights of one round by receiver, without the aborted secure sums."""
     model, result = SharedModel(EMPTY_VECTOR), {}
     ends = {name: EdgeEnd(len(peers)) for name, peers in senders.items()}
     for name, peers in senders.items():

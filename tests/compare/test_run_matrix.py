@@ -61,7 +61,7 @@ def test_an_empty_variant_takes_the_place_of_the_plain_scenario(tiny: Path) -> N
 def test_only_the_variants_asked_for_are_run(tiny: Path) -> None:
     chosen = select_variants(load_variants(tiny, ()), "more, fedavg")
     assert [variant.name for variant in chosen] == ["more", "fedavg"]
-    with pytest.raises(UsageError, match="E613 .*fedavg"):
+    with pytest.raises(UsageError, match=r"E613 .*fedavg"):
         select_variants(load_variants(tiny, ()), "fedavgs")
 
 

@@ -87,7 +87,7 @@ def test_another_metric_may_choose(file: Path) -> None:
 
 
 def test_too_few_values_and_unknown_keys_are_refused(file: Path) -> None:
-    with pytest.raises(ScenarioError, match="E118 .*gossip.* 3 .* 4 "):
+    with pytest.raises(ScenarioError, match=r"E118 .*gossip.* 3 .* 4 "):
         plan_trials(file, "tune.trials=4")
     with pytest.raises(P2pftlError, match=r"training\.rate"):
         plan_trials(file, "tune.values={training.rate: [1, 2, 3]}")
@@ -99,11 +99,11 @@ def test_a_sweep_is_tuned_where_only_the_grid_makes_a_scenario_whole(tmp_path: P
     options = ComparisonOptions(
         file, ["tune.trials=4"], axes=["rounds=1,2"], out=tmp_path / "out", quiet=True
     )
-    with pytest.raises(ScenarioError, match="E118 .* 4 trials"):
+    with pytest.raises(ScenarioError, match=r"E118 .* 4 trials"):
         run_comparison(options)
 
 
 def test_settings_for_a_variant_that_does_not_exist_are_refused(file: Path, tmp_path: Path) -> None:
     settings = ["tune.variants={mroe: {training.batch: [4]}}"]
-    with pytest.raises(UsageError, match="E613 .*mroe"):
+    with pytest.raises(UsageError, match=r"E613 .*mroe"):
         run_comparison(ComparisonOptions(file, settings, out=tmp_path / "out"))

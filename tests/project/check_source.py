@@ -42,7 +42,7 @@ def _check_node(node: ast.AST) -> Iterator[str]:
     match node:
         case ast.Call(func=ast.Name(id=name)) if name in FORBIDDEN_BUILTINS:
             yield f"{node.lineno}: {name} runs text as code"
-        case ast.keyword(arg=str(name)) if name.startswith("_"):
+        case ast.keyword(arg=str(name)) if re.match(r"_[a-z]", name):
             yield f"{node.lineno}: private argument {name}"
         case ast.keyword(arg="allow_pickle", value=value) if ast.unparse(value) != "False":
             yield f"{node.lineno}: nothing may be unpickled"

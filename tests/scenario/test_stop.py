@@ -37,5 +37,5 @@ def test_without_validation_images_it_is_refused(write: Write) -> None:
     one_patient_each = "{use: synthetic_ct, patients: 10, test: 0.2}"
     rule = "{metric: accuracy, patience: 3}"
     scenario = load_scenario(write(data=one_patient_each, stop=rule))
-    with pytest.raises(DataError, match="E304 .*`stop`"):
+    with pytest.raises(DataError, match=r"E304 .*`stop`"):
         build_federation(scenario)

@@ -52,7 +52,7 @@ def find_secure_aggregation_conflicts(scenario: Scenario) -> Iterator[tuple[KeyP
 
 
 def find_small_neighbourhoods(scenario: Scenario, topology: Topology) -> Iterator[tuple[str, str]]:
-    """Yield problem and fix if some twins never have a number of senders that a secure sum allows."""
+    """Yield problem and fix if some twins have too few or too many senders for a secure sum."""
     secure_aggregation = scenario.secure_aggregation
     if secure_aggregation is None or scenario.pooled or isinstance(scenario.partners, NoPartners):
         return
