@@ -24,7 +24,7 @@ from p2pftl.protocol.transport.mailbox import ReceivedUpdate
 from p2pftl.protocol.transport.messages import MessageHeader
 from p2pftl.protocol.twin import Twin
 from p2pftl.rng import make_generator
-from p2pftl.strategies.server.similarity import secure_kinds
+from p2pftl.strategies.server.similarity import mask_kinds
 
 ATTACKER_FIELDS = ("round_started_at", "start", "overheard", "training_ended_at")
 CHECKS_PER_DEADLINE = 64
@@ -145,7 +145,7 @@ class AttackerTwin(Twin):
             name: align_update(update, ranges, own, self.vector)
             for name, update in sorted(self.overheard.items())
         }
-        statistics: Any = secure_kinds(self.task.layout, "statistic")
+        statistics: Any = mask_kinds(self.task.layout, "statistic")
         is_statistic = gather_ranges(statistics, ranges).astype(bool)
         generator = make_generator(self.settings.seed, "attack", self.name, number)
         for attack in self._list_active_attacks():

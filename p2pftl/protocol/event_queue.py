@@ -97,7 +97,7 @@ class StepResult:
     Attributes:
         name: name of the participant
         events: events of this step, for the log of the run
-        messages: messages to deliver
+        envelopes: messages to deliver
         next_event_at: time of its next event, inf if there is none
         earliest_send: earliest time at which it can send again if it receives no more messages
         reaction_time: shortest time from receiving a message to sending one, inf if a received

@@ -470,8 +470,8 @@ def _describe_twin_result(history: RunHistory, name: str) -> str:
 
 
 _DATA_PHRASES = {
-    "synthetic_ct": "synthetic thorax CT",
-    "synthetic_boxes": "thorax phantoms",
+    "synthetic_ct": "CT of the thorax",
+    "synthetic_boxes": "CT of the thorax",
     "dicom": "CT series in DICOM",
     "images": "images",
     "npz": "images",

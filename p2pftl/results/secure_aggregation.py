@@ -19,7 +19,7 @@ class SecureSums:
     """Counts the sums of a run with masks.
 
     Attributes:
-        unmasked: sums that twins got
+        completed: sums that twins got
         members: models in these sums
         aborted: sums that twins did not get, by reason
         aborted_by_twin: the same by receiver

@@ -92,7 +92,7 @@ def audit_exchange(
         rounds.append(
             _weight_senders(settings, senders, directed, samples) if is_new else rounds[-1]
         )
-    audit = audit_rank(topology.names, rounds, masked=settings.secure_aggregation is not None)
+    audit = audit_rank(topology.names, rounds, sums_only=settings.secure_aggregation is not None)
     sums = sum(map(len, rounds)) / (len(rounds) * len(topology.names))
     return asdict(audit) | {
         "twins": len(topology.names),

@@ -65,8 +65,8 @@ def describe(*settings: str) -> Any:
         (["knowledge=prototypes"], "E128.*needs the mean"),
     ],
 )
-def test_mistakes_are_named(settings: list[str], envelope: str) -> None:
-    with pytest.raises(P2pftlError, match=envelope):
+def test_mistakes_are_named(settings: list[str], message: str) -> None:
+    with pytest.raises(P2pftlError, match=message):
         build_federation(load_scenario(SCENARIO, settings))
 
 

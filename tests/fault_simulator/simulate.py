@@ -217,6 +217,6 @@ def _describe_error(error: Exception) -> str:
     """Return the message of an error; if it is no violation, also where it was raised."""
     if isinstance(error, InvariantViolation):
         return str(error)
-    message = traceback.extract_tb(error.__traceback__)[-1]
-    place = f"{Path(message.filename).name}:{message.lineno}"
-    return f"{type(error).__name__} at {place}: {error or message.line}"
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    place = f"{Path(frame.filename).name}:{frame.lineno}"
+    return f"{type(error).__name__} at {place}: {error or frame.line}"

@@ -76,9 +76,9 @@ class TwoNumbers(Pull):
     ) -> LocalTrainingResult:
         objective, recipe = SquaredError(TARGETS[self.name]), Recipe(lr=0.1, momentum=0)
         plan, key = DFedPGP().plan(round, self.layout), (self.seed, self.name, round)
-        training = train_network(NETWORK, vector, objective, recipe, plan, DFedPGP(), key)
+        result = train_network(NETWORK, vector, objective, recipe, plan, DFedPGP(), key)
         return LocalTrainingResult(
-            training.vector, training.loss, training.samples, training.steps, 1.0
+            result.vector, result.loss, result.samples, result.steps, 1.0
         )
 
 

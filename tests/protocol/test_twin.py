@@ -64,7 +64,7 @@ Matrix = npt.NDArray[np.float64]
 class Quadratic(Together):
     """All start from one model, and each is pulled towards its own goal in every round."""
 
-    training = Pull.training
+    train_locally = Pull.train_locally
 
 
 GRAPHS = {

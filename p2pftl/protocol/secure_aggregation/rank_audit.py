@@ -51,7 +51,7 @@ def audit_rank(
     names: Sequence[str],
     rounds: Sequence[RoundWeights],
     *,
-    masked: bool,
+    sums_only: bool,
     work_limit: float = WORK_LIMIT,
 ) -> RankAudit:
     """Find the twins whose values each single observer can work out.
@@ -59,7 +59,7 @@ def audit_rank(
     Args:
         names: names of all twins
         rounds: weights of each round; rounds that are alike should be the same object
-        masked: whether a twin gets only the weighted sum of its senders, else each of their models
+        sums_only: whether a twin gets only the weighted sum of its senders, else each of their models
         work_limit: multiplications after which the remaining observers are left out; those with the
             fewest senders come first
     """
@@ -73,7 +73,7 @@ def audit_rank(
             break
         observers += 1
         span, found = _RowSpace(len(names), places[observer]), dict[str, int]()
-        seen = [_list_seen(places, weights, observer, masked) for weights in rounds]
+        seen = [_list_seen(places, weights, observer, sums_only) for weights in rounds]
         for number, (equations, cost) in enumerate(_trace_back(seen, steps), 1):
             work += cost + sum(span.add(equation) for equation in equations)
             for place in span.list_unit_vectors():
@@ -87,13 +87,13 @@ def audit_rank(
 
 
 def _list_seen(
-    places: Mapping[str, int], weights: RoundWeights, observer: str, masked: bool
+    places: Mapping[str, int], weights: RoundWeights, observer: str, sums_only: bool
 ) -> Residues:
     """Return what `observer` gets in one round, as rows of factors on the models of that round."""
     senders = weights.get(observer, {})
-    rows = np.zeros((1 if masked else len(senders), len(places)), np.int64)
+    rows = np.zeros((1 if sums_only else len(senders), len(places)), np.int64)
     for row, (sender, weight) in enumerate(senders.items()):
-        rows[0 if masked else row, places[sender]] = _convert_to_residue(weight)
+        rows[0 if sums_only else row, places[sender]] = _convert_to_residue(weight)
     return rows
 
 

@@ -39,7 +39,7 @@ class MessageSigner:
         witnesses: number of other twins that must confirm the round that one claims
 
     Attributes:
-        sealer: encrypts and decrypts messages
+        cipher: encrypts and decrypts messages
         proofs: how far the twins have come
     """
 

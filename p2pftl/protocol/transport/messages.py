@@ -3,7 +3,7 @@
 b"P2PF" | version u8 | header length u16 | payload length u64 | header | payload
 
 The header is msgpack with a closed set of keys; the payload is the encoded tensors. There is no
-pickle and no class name in it. `signing` adds the sender's signature, `sealing` encrypts it all.
+pickle and no class name in it. `signing` adds the sender's signature, `encryption` encrypts it all.
 
 Everything is checked before it is used: sizes before reading, the header's keys before its values,
 the hash before the numbers, the numbers before the merge. A message that fails raises MessageError.
@@ -86,7 +86,7 @@ class Message:
     Attributes:
         head: prefix and header
         payload: encoded values
-        signature: see `signing`; empty in a encrypted message, whose head contains it
+        signature: see `signing`; empty in an encrypted message, whose head contains it
     """
 
     head: bytes
@@ -101,7 +101,7 @@ class MessageHeader:
     Attributes:
         run: id of the run
         kind: "update" (twin to twin), "upload" (twin to cloud) or "answer" (cloud to twin); with
-            masks also one of MASK_KINDS (twin to twin)
+            masks also one of SECURE_KINDS (twin to twin)
         sender: name of the participant that sends it
         incarnation: 1, and one more for each revival of the sender
         receiver: name of the participant it is for

@@ -49,5 +49,5 @@ def render_suspicion_section(ledger: SuspicionTracker) -> str:
         make_html_table(("sender", "why", ">messages", "refused by", "when"), rows, "refusals"),
         make_tag("p", f"{more:,} more rows are in summary.json.") if more > 0 else "",
         make_tag("p", rule, class_="hint"),
-        render_terms("update_filter"),
+        render_terms("update filter"),
     )

@@ -21,7 +21,7 @@ class TerminalConsole(Console):
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterable[Segment]:
         """Render an object; it calls this for each object within it."""
-        for text, style, local_baseline in super().render(renderable, options):
+        for text, style, control in super().render(renderable, options):
             yield Segment(
-                text if local_baseline else escape_control_characters(text), style, local_baseline
+                text if control else escape_control_characters(text), style, control
             )

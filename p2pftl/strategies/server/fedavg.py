@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pftl.params import ParameterLayout, Vector, gather_ranges
 from p2pftl.protocol.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
-from p2pftl.strategies.server.similarity import secure_kinds
+from p2pftl.strategies.server.similarity import mask_kinds
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ def average_uploads(
     """
     total = np.zeros(layout.size, np.float64)
     weights = np.zeros(layout.size, np.float64)
-    is_sum = secure_kinds(layout, "sum")
+    is_sum = mask_kinds(layout, "sum")
     for name in sorted(uploads):
         upload, offset = uploads[name], 0
         shares = np.where(is_sum, 1.0, weight(upload))

@@ -19,10 +19,10 @@ SimilarityMatrix = npt.NDArray[np.float64]
 
 def mask_trainable_elements(layout: ParameterLayout) -> npt.NDArray[np.bool_]:
     """Return which elements are trained, [size]: all except norm statistics and sums."""
-    return ~secure_kinds(layout, "statistic", "sum")
+    return ~mask_kinds(layout, "statistic", "sum")
 
 
-def secure_kinds(layout: ParameterLayout, *kinds: TensorKind) -> npt.NDArray[np.bool_]:
+def mask_kinds(layout: ParameterLayout, *kinds: TensorKind) -> npt.NDArray[np.bool_]:
     """Return which elements belong to tensors of these kinds, [size]."""
     return np.repeat(
         [kind in kinds for kind in layout.kinds], [stop - start for start, stop in layout.spans]

@@ -26,9 +26,9 @@ def compute_rank(rows: list[Row]) -> int:
     return rank
 
 
-@pytest.mark.parametrize("padded", [False, True])
+@pytest.mark.parametrize("sums_only", [False, True])
 @pytest.mark.parametrize("order", ["aaaaa", "aabab", "abcde"])
-def test_it_finds_what_rational_arithmetic_finds(order: str, masked: bool) -> None:
+def test_it_finds_what_rational_arithmetic_finds(order: str, sums_only: bool) -> None:
     names, draw = list("012345"), np.random.default_rng(len(set(order)))
     graphs = {
         key: {
@@ -51,24 +51,24 @@ def test_it_finds_what_rational_arithmetic_finds(order: str, masked: bool) -> No
                 Fraction(1, round(1 / w)) * (np.array(models[p]) - own) for p, w in senders.items()
             )
             merged[name] = list(own + sum(steps))
-            seen[name] += [merged[name]] if masked else [models[peer] for peer in senders]
+            seen[name] += [merged[name]] if sums_only else [models[peer] for peer in senders]
             rank = compute_rank(seen[name])
             for other in names:
                 if other != name and compute_rank([*seen[name], unit[other]]) == rank:
                     expected.setdefault(name, {}).setdefault(other, number)
         models = merged
     assert expected
-    assert audit_rank(names, [graphs[key] for key in order], masked=masked).exposed == expected
+    assert audit_rank(names, [graphs[key] for key in order], sums_only=sums_only).exposed == expected
 
 
 def test_known_graphs_give_away_what_their_symmetry_leaves_alone() -> None:
-    plain, masked = audit_topology(Torus(rows=4, columns=4).build(0), 10)
+    plain, secure = audit_topology(Torus(rows=4, columns=4).build(0), 10)
     assert len(plain["exposed"]["ct-01"]) == 9
-    assert masked["exposed"]["ct-01"] == {"ct-11": 4}  # the only twin four edges away
-    plain, masked = audit_topology(Complete(twins=8).build(0), 10)
-    assert (len(plain["exposed"]["ct-01"]), masked["exposed"]) == (7, {})
-    plain, masked = audit_topology(Ring(twins=16).build(0), 10)
-    assert (len(plain["exposed"]["ct-01"]), len(masked["without_sum"])) == (15, 16)
+    assert secure["exposed"]["ct-01"] == {"ct-11": 4}  # the only twin four edges away
+    plain, secure = audit_topology(Complete(twins=8).build(0), 10)
+    assert (len(plain["exposed"]["ct-01"]), secure["exposed"]) == (7, {})
+    plain, secure = audit_topology(Ring(twins=16).build(0), 10)
+    assert (len(plain["exposed"]["ct-01"]), len(secure["without_sum"])) == (15, 16)
 
 
 def test_a_graph_without_symmetry_gives_everything_away_in_the_end() -> None:
@@ -80,5 +80,5 @@ def test_a_graph_without_symmetry_gives_everything_away_in_the_end() -> None:
 def test_the_work_is_bounded_and_the_result_says_so() -> None:
     names = [f"{k:02}" for k in range(30)]
     weights = {name: {names[k - 1]: 0.5} for k, name in enumerate(names)}
-    audit = audit_rank(names, [weights] * 10, masked=True, work_limit=2e6)
+    audit = audit_rank(names, [weights] * 10, sums_only=True, work_limit=2e6)
     assert 1 < audit.observers == len(audit.exposed) < 30

@@ -31,7 +31,7 @@ from p2pftl.world.topologies import Complete
 from tests.learning.blobs import blobs
 from tests.report.figures.test_figures import assert_every_chart_is_a_figure
 from tests.report.pages.test_run_report import sound
-from tests.scanner.monitor.test_ingest_store import BAD, FIVE, run
+from tests.runner.end_to_end.test_exchange_gains import BAD, FIVE, run
 from tests.toys import Outcome, play, toy
 
 prepare_torch()
@@ -174,7 +174,7 @@ def test_the_plain_lines_count_what_was_kept_out(gated: Outcome) -> None:
     for event in gated.events:
         board.feed(event)
     assert (
-        f"{summarize_outcome(gated)['ledger']['refused']} kept out by the gate"
+        f"{summarize_outcome(gated)['exchange_gains']['refused']} kept out by the gate"
         in describe_run_progress(board)
     )
     assert any(note.kind == "gate" for note in board.notes)

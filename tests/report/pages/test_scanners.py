@@ -24,7 +24,7 @@ from p2pftl.results.run_state import RunState
 from tests.report.devices import DAY_S, HISTORY, watched
 from tests.report.pages.test_run_report import sound
 from tests.report.staged import png, staged
-from tests.report.terminal.test_live import terminal, update_filter
+from tests.report.terminal.test_live import terminal, screen
 
 
 @pytest.fixture(scope="module")
@@ -210,7 +210,7 @@ def test_health_and_lifecycle_fit_the_terminal_and_are_read_without_colour(
         if event.t > 82.0:
             break
         live(event)
-    lines = update_filter(live, width, 30)
+    lines = screen(live, width, 30)
     assert all(Console(width=400).measure(line).maximum <= width for line in lines)
     table = [line for line in lines if re.match(r" ct-0", line)]
     assert any("active" in line for line in table)
@@ -233,7 +233,7 @@ def test_a_part_of_health_that_is_not_known_is_a_question_mark() -> None:
             data_freshness=1.0,
         )
     )
-    assert "baseline █?▄▁█" in "\n".join(update_filter(live, 140, 20))
+    assert "baseline █?▄▁█" in "\n".join(screen(live, 140, 20))
 
 
 def test_without_devices_nothing_looks_different() -> None:
@@ -241,7 +241,7 @@ def test_without_devices_nothing_looks_different() -> None:
     for event in staged(rounds=2):
         live(event)
     assert not live.run_state.fleet.has_scanners
-    assert " device " not in "\n".join(update_filter(live, 140, 40))
+    assert " device " not in "\n".join(screen(live, 140, 40))
 
 
 def test_plain_lines_count_scanners_that_are_out_of_order(stream: list[Event]) -> None:
