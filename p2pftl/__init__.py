@@ -1,4 +1,4 @@
-"""p2pftl: a peer-to-peer network of digital twins of CT scanners."""
+"""Decentralised federated transfer learning between digital twins of CT scanners."""
 
 from importlib import import_module
 

@@ -1,4 +1,4 @@
-"""`python -m p2pftl` is `p2pftl`."""
+"""Run the command line as `python -m p2pftl`."""
 
 from p2pftl.cli.main import main
 

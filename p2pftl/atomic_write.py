@@ -1,4 +1,4 @@
-"""Atomic writing of files, and folders for what only their owner may read."""
+"""Write files atomically, and create private folders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counts the processor cores that this process may use."""
+"""Count the processor cores that this process may use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Errors that a user sees: where, what was found, what is allowed, and how to fix it."""
+"""User-facing errors, each with a code, a location and a suggested fix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Events: the facts of a run.
+"""Event types that record everything that happens in a run.
 
 Everything a user sees (live view, report, metrics, replay) is computed from this stream. Events
 hold no wall-clock time, so the digest of the stream identifies the run.
@@ -19,7 +19,7 @@ MAX_PREDICTION_BYTES = 1 << 24  # bytes of all `PredictionsRecorded` events of a
 
 @dataclass(frozen=True, kw_only=True)
 class Event:
-    """A fact about a run.
+    """Base class of all events of a run.
 
     Attributes:
         t: virtual time at which it happened, seconds
@@ -31,7 +31,7 @@ class Event:
 
 
 class SinkPolicy(Protocol):
-    """Takes the events of a run, in the process that started it (entry point `p2pftl.sink`)."""
+    """Event sink that runs in the driver process (entry point `p2pftl.sink`)."""
 
     def open(self, folder: Path) -> AbstractContextManager[Callable[[Event], None]]:
         """Return a context manager that gives what is called with each event, in order.
@@ -99,7 +99,7 @@ class TwinReady(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingStarted(Event):
-    """A local fit started; it ends at virtual time `until`."""
+    """Local training started; it ends at virtual time `until`."""
 
     round: int
     until: float
@@ -107,7 +107,7 @@ class TrainingStarted(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingFinished(Event):
-    """A local fit ended.
+    """Local training ended.
 
     Attributes:
         round: round of the twin
@@ -126,7 +126,7 @@ class TrainingFinished(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingRejected(Event):
-    """A fit gave parameters that are not finite; the twin keeps those from before it."""
+    """Local training gave non-finite parameters; the twin keeps its previous ones."""
 
     round: int
     reason: str
@@ -134,7 +134,7 @@ class TrainingRejected(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class PrivacySpent(Event):
-    """A fit by DP-SGD ended, or was left out.
+    """Local training with DP-SGD ended, or was skipped.
 
     Attributes:
         round: round of the twin
@@ -206,7 +206,7 @@ class MessageRefused(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class UpdateRefused(Event):
-    """The screen kept a model that arrived in a valid message out of a merge.
+    """The update filter rejected a model that arrived in a valid message.
 
     Attributes:
         sender: name of the sender
@@ -238,7 +238,7 @@ class Merged(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class SecureSumCompleted(Event):
-    """A twin got the weighted sum of the models of `members` neighbours; only with masks."""
+    """Secure aggregation gave a twin the weighted sum of the models of `members` neighbours."""
 
     round: int
     members: int
@@ -246,7 +246,7 @@ class SecureSumCompleted(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class SecureSumAborted(Event):
-    """A twin got no sum and keeps its own model; only with masks.
+    """Secure aggregation was aborted; the twin keeps its own model.
 
     Attributes:
         round: round of the twin
@@ -262,7 +262,7 @@ class SecureSumAborted(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class OfferWithheld(Event):
-    """A twin stays out of its neighbours' sums in this round; only with masks."""
+    """A twin stays out of its neighbours' secure aggregation in this round."""
 
     round: int
     reason: str
@@ -270,7 +270,7 @@ class OfferWithheld(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class ExchangeMeasured(Event):
-    """What the updates of a round gained; only with a gate.
+    """A gate measured the gains of a round's updates.
 
     Attributes:
         round: round of the twin

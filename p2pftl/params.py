@@ -1,4 +1,4 @@
-"""A model's tensors as one flat vector, so that a merge takes only a few vector operations."""
+"""Flatten a model's tensors into one vector, so that aggregation takes few operations."""
 
 from __future__ import annotations
 

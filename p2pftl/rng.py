@@ -1,4 +1,4 @@
-"""Random numbers, keyed by names.
+"""Reproducible random number generators, keyed by names.
 
 Each draw has a key of its own, so a new twin or message never changes the draws of others.
 """

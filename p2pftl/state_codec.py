@@ -1,4 +1,4 @@
-"""Serializes states: plain values, numpy arrays and listed dataclasses, without pickle.
+"""Serialise states without pickle: plain values, numpy arrays and listed dataclasses.
 
 Format: magic, CRC-32 of everything after it (u32), schema (u8), length of the header (u32), header
 (msgpack), raw arrays. An array that occurs several times is stored once.

@@ -1,4 +1,4 @@
-r"""Text for the terminal, without control characters.
+r"""Print text to the terminal with its control characters escaped.
 
 Names and texts of files, scanners and foreign run folders may hold some. A terminal would obey
 them: move the cursor, hide text, change its order. They are shown as \x1b instead.

@@ -1,4 +1,4 @@
-"""What must hold of the events of any run (TRUST.md section 5), whatever happened in it."""
+"""Check the invariants of a run's events (docs/trust.md)."""
 
 from __future__ import annotations
 

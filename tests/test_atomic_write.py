@@ -1,4 +1,4 @@
-"""A file is the old one or the new one."""
+"""Test that an atomic write leaves either the old file or the new one."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Events are facts with one canonical form: packing is a fingerprint, unpacking gives the fact back
-or one clear error.
-"""
+"""Test the canonical encoding of events, and the errors of decoding."""
 
 from __future__ import annotations
 

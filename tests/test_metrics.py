@@ -1,4 +1,4 @@
-"""Metrics are data: whatever a task declares is shown, marked and compared by its declaration."""
+"""Test that metrics are shown, ranked and compared according to their declarations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A model as one flat vector: what is gathered is what is scattered, and only that."""
+"""Test gathering and scattering of a model's flat parameter vector."""
 
 from __future__ import annotations
 

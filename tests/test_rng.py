@@ -1,6 +1,4 @@
-"""Draws belong to their names: the same everywhere, different for different names, and nobody's
-draw shifts another's.
-"""
+"""Test that named random streams are reproducible and independent."""
 
 from __future__ import annotations
 

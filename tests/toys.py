@@ -1,4 +1,4 @@
-"""Small worlds and tasks in which the right answer is known."""
+"""Toy tasks and runs whose correct results are known."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A twin that makes the attacks which the scenario scripts for it."""
+"""Byzantine twin that carries out the attacks of a scenario."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ LARGEST_VALUE = float(np.finfo(np.float32).max)
 
 
 class AttackerTwin(Twin):
-    """Trains and merges as any twin does, but lets its attacks change its data and its messages.
+    """Byzantine twin: trains and merges as usual, while attacks alter its data and messages.
 
     Args:
         args: as for `Twin`

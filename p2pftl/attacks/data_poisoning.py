@@ -1,4 +1,4 @@
-"""Attacks that train on false data."""
+"""Data poisoning attacks: label flipping and backdoors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Boost = Annotated[float, Interval(ge=1, le=1e6)]
 
 @dataclass(frozen=True)
 class LabelFlip(Attack):
-    """Train with the classes in reverse order, y -> C - 1 - y. Needs to know nothing.
+    """Flip the labels: train with y -> C - 1 - y. Needs no knowledge of other twins.
 
     Attributes:
         boost: factor on the attacker's step, so that it outweighs those of others in a mean
@@ -37,7 +37,7 @@ class LabelFlip(Attack):
 
 @dataclass(frozen=True)
 class Backdoor(Attack):
-    """Train the model to answer `target` for any image with a white square in its top left corner.
+    """Plant a backdoor: predict `target` for any image with a white square at its top left.
 
     BadNets (Gu, Dolan-Gavitt, Garg 2017), and with `boost` model replacement (Bagdasaryan et al.
     2020). Needs to know nothing. The run then measures the success rate on every model.

@@ -1,4 +1,4 @@
-"""Interface of the attacks that a scenario can script, and what an attacker knows."""
+"""Interfaces of Byzantine attacks, and the attacker's knowledge."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ BACKDOOR_SUCCESS = Metric(
 
 @dataclass(frozen=True)
 class AttackerView:
-    """What an attacker knows when it sends. All vectors hold the shared elements, float32 [P].
+    """Knowledge of an attacker when it sends. Vectors hold the shared elements, float32 [P].
 
     It knows who the other attackers are. It does not know the data of others, or the models of
     twins that are not its neighbours.
@@ -58,7 +58,7 @@ class AttackerView:
 
 
 class Attack(Protocol):
-    """How a twin lies (entry point `p2pftl.attack`). Each method is honest unless overridden.
+    """Byzantine attack (entry point `p2pftl.attack`). Each method is honest unless overridden.
 
     Attributes:
         rushes: whether the attacker holds its messages back until those of its honest neighbours
@@ -103,7 +103,7 @@ class TriggerAttack(Protocol):
 
 @dataclass(frozen=True)
 class ScriptedAttack:
-    """An attack, who makes it, and when. A round counts by the time at which it starts.
+    """An attack with its attackers and period. A round counts by the time at which it starts.
 
     Attributes:
         attack: how they lie

@@ -1,4 +1,4 @@
-"""Attacks that send another model than the one that the attacker trained."""
+"""Model poisoning attacks: sign flipping, noise, ALIE and inner product manipulation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Strength = Annotated[float, Gt(0), Le(1e9)]
 
 @dataclass(frozen=True)
 class SignFlip(Attack):
-    """Send the own model with all signs turned. Needs to know nothing.
+    """Send the own model with all signs flipped. Needs no knowledge of other twins.
 
     Attributes:
         scale: factor on the model besides the sign
@@ -30,7 +30,7 @@ class SignFlip(Attack):
 
 @dataclass(frozen=True)
 class GaussianNoise(Attack):
-    """Send the own model plus Gaussian noise. Needs to know nothing.
+    """Send the own model plus Gaussian noise. Needs no knowledge of other twins.
 
     Attributes:
         sigma: standard deviation of the noise on each parameter
@@ -44,7 +44,7 @@ class GaussianNoise(Attack):
 
 @dataclass(frozen=True)
 class LittleIsEnough(Attack):
-    """Send mean - z * standard deviation of the honest models: a lie that is no outlier.
+    """Send mean - z * standard deviation of the honest models (ALIE), which is no outlier.
 
     "A little is enough" (ALIE; Baruch, Baruch, Goldberg 2019). The attacker waits for the models of
     its own honest neighbours, and counts its own among them. If it hears none, as with a cloud
@@ -66,7 +66,7 @@ class LittleIsEnough(Attack):
 
 @dataclass(frozen=True)
 class InnerProduct(Attack):
-    """Send a step against the mean step of the honest twins.
+    """Inner product manipulation (IPM): send a step against the honest twins' mean step.
 
     Inner product manipulation (IPM; Xie, Koyejo, Gupta 2019). The attacker waits for the models of
     its own honest neighbours, and counts its own among them. It measures the steps from its own

@@ -1,4 +1,4 @@
-"""Attacks on the protocol: messages that are not sent, or not by whom or when they say."""
+"""Protocol attacks: silence, impersonation and false round numbers."""
 
 from __future__ import annotations
 

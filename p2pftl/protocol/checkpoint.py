@@ -1,4 +1,4 @@
-"""The saved state of a twin, and its memory-saving form of a model.
+"""Checkpoint of a twin, with models stored as differences from the initial one.
 
 A twin is revived from its `TwinState` after a crash. A run that was stopped continues from the
 complete states of its participants, see `Participant.save_checkpoint`.
@@ -100,7 +100,7 @@ def identify_initial_model(initial: Vector, layout: ParameterLayout) -> str:
 
 @dataclass(frozen=True)
 class BestModel:
-    """The model of a twin that was the best on its own validation studies.
+    """A twin's best model by its own validation data.
 
     Attributes:
         round: round after which it was scored
@@ -117,7 +117,7 @@ class BestModel:
 
 @dataclass(frozen=True)
 class TwinState:
-    """Everything that a twin needs to continue after a crash.
+    """State from which a twin resumes after a crash.
 
     Attributes:
         incarnation: number of the twin's start, 1 for the first

@@ -1,4 +1,4 @@
-"""The cloud: an optional participant without data, which merges the models of the twins.
+"""The cloud: an optional server without data that aggregates the twins' models.
 
 The twins continue if it is offline.
 """
@@ -45,7 +45,7 @@ CHECKPOINT_FIELDS = (
 
 
 class Cloud:
-    """Collects the uploads of the twins and answers each of them with one or more models.
+    """Server that collects the twins' uploads and answers each with one or more models.
 
     It answers when all twins have uploaded, at the latest `deadline` seconds after the first
     upload. A twin that sends an empty upload, only to receive the answer, gets the same models as

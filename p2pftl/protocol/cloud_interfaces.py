@@ -1,4 +1,4 @@
-"""Interface of the cloud policies, and the data they take and return.
+"""Interface of the server strategies, and the data they take and return.
 
 A policy gets its memory as an argument and returns it, so that it can be saved and restored.
 """
@@ -18,7 +18,7 @@ CoordinatorMemory = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class Upload:
-    """What a twin sent to the cloud.
+    """A model that a twin sent to the cloud.
 
     Attributes:
         values: values of the elements in `ranges`
@@ -56,7 +56,7 @@ class CoordinatorReply:
 
 @runtime_checkable
 class PreparableCoordinator(Protocol):
-    """A coordinator that must be prepared before a run, for example with images of its own."""
+    """Server strategy that must be prepared before a run, for example with its own images."""
 
     def prepare(
         self,
@@ -83,7 +83,7 @@ class PreparableCoordinator(Protocol):
 
 @runtime_checkable
 class CheckingCoordinator(Protocol):
-    """A coordinator that cannot merge every well-formed upload."""
+    """Server strategy that validates uploads before it aggregates them."""
 
     def check_upload(self, upload: Upload, layout: ParameterLayout) -> None:
         """Check an upload when it arrives; one that is refused does not reach `aggregate`.
@@ -95,7 +95,7 @@ class CheckingCoordinator(Protocol):
 
 
 class Coordinator(Protocol):
-    """Merges the uploads of the twins in the cloud (entry point `p2pftl.cloud`).
+    """Server strategy: aggregates the twins' uploads in the cloud (entry point `p2pftl.cloud`).
 
     One that keeps several models has a class attribute `forms_clusters = True`, so that the screen
     lets the uploads of a minority through.

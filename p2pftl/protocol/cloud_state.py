@@ -1,4 +1,4 @@
-"""Saved state of the cloud, from which it continues after a crash."""
+"""Checkpoint of the cloud."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pftl.state_codec import join_pieces, pack_state, unpack_state
 
 @dataclass(frozen=True)
 class CloudState:
-    """Everything that the cloud remembers from one answer to the next.
+    """State from which the cloud resumes after a crash.
 
     Attributes:
         completed: number of answers so far

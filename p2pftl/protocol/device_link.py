@@ -1,4 +1,4 @@
-"""Link between a twin and its scanner: how the state of the device influences the learning.
+"""Couple a twin's learning to the state of its scanner.
 
     events = device_link.advance(t, round)
     task.train_locally(vector, round, device_link.current_data(), memory)
@@ -82,7 +82,7 @@ It starts again once the device is in order.
 
 @dataclass
 class ProtocolChangeDetector:
-    """Detects a changed protocol from the daily phantoms.
+    """Detect a changed scan protocol from the daily QA phantom scans.
 
     Attributes:
         baseline: fingerprints of the last passed phantoms

@@ -1,4 +1,4 @@
-"""Sending and receiving of messages, the same for twins and the cloud."""
+"""Send and receive messages, for twins and the cloud alike."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from p2pftl.world.world import World
 
 
 class Endpoint:
-    """A participant's end of all its links: every message is signed here, and verified here.
+    """Network endpoint of a participant: signs outgoing messages and verifies incoming ones.
 
     The size of a message, in events and on a simulated link, is that of its head and its payload.
     Signature and seal do not count, as TCP and TLS do not; so no result depends on them.

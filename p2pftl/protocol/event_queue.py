@@ -1,4 +1,4 @@
-"""The event queue of a participant, its messages, and the interface that the swarm calls."""
+"""Event queue and envelopes of a participant, and the interface that executors call."""
 
 from __future__ import annotations
 

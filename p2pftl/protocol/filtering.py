@@ -1,4 +1,4 @@
-"""Applies the screen to what a twin or the cloud has received."""
+"""Apply the update filter to the models that a twin or the cloud received."""
 
 from __future__ import annotations
 

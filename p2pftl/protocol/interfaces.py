@@ -107,7 +107,7 @@ class Aggregator(Protocol):
 
 @dataclass(frozen=True)
 class DeviceStatus:
-    """Everything that other twins learn about a twin's device.
+    """Status of a twin's scanner, as shared with other twins.
 
     Attributes:
         fingerprint: [ln sd, nps_f, mtf50, ln slice_mm, kvp / 20, unif], measured on its phantom and
@@ -248,7 +248,7 @@ class Mixing(Protocol):
 
 
 class Gate(Protocol):
-    """Accepts or rejects updates by what they gain on the receiver's own validation data.
+    """Accept or reject updates by their gain on the receiver's validation data.
 
     Attributes:
         can_reject: True if it may reject an update. The validation then takes virtual time, and an

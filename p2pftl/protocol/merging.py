@@ -1,4 +1,4 @@
-"""Helpers for a twin's merge: aligned updates, trials under a gate, and the events of a merge."""
+"""Helpers for aggregation in a twin: align updates, apply the gate, build the events."""
 
 from __future__ import annotations
 

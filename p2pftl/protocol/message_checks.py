@@ -1,4 +1,4 @@
-"""Checks of what a signed header claims, against what its receiver knows of the run."""
+"""Validate the claims of a signed header against the receiver's knowledge of the run."""
 
 from __future__ import annotations
 

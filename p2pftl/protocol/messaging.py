@@ -1,4 +1,4 @@
-"""The messages of a round: whom a twin sends to, what it waits for, and how it weights it."""
+"""Messages of a gossip round: receivers, expected senders and mixing weights."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class RoundState:
 
 @dataclass(frozen=True)
 class StartedTraining:
-    """A fit that has started in virtual time.
+    """Local training that has started in virtual time.
 
     Attributes:
         round: number of the round

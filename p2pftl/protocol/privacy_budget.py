@@ -1,4 +1,4 @@
-"""The privacy that a twin has spent: every noisy step that reached its model, in all its lives."""
+"""Track a twin's differential privacy budget across restarts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class PrivacyBudget:
-    """Lets a twin train by DP-SGD as long as its budget lasts.
+    """Run a twin's DP-SGD training until its privacy budget is spent.
 
     Attributes:
         task: what the twin learns

@@ -1,4 +1,4 @@
-"""What two neighbours know of each other's models if a codec sends only the largest changes.
+"""Public copies of neighbours' models, for gossip with top-k sparsification.
 
 CHOCO-SGD (Koloskova, Stich, Jaggi 2019, algorithm 2), with copies for each edge instead of each
 twin, so that partners may change and messages may be lost.

@@ -1,4 +1,4 @@
-"""What a twin with masks remembers: the values that it offers, and the sum that it collects."""
+"""State of secure aggregation in a twin: the offered values and the pending sum."""
 
 from __future__ import annotations
 

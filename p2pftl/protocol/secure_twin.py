@@ -1,4 +1,4 @@
-"""A twin that sends its model only under pairwise masks, and receives only sums.
+"""Twin with secure aggregation: it sends only padded values and receives only sums.
 
 After its fit a twin sends a header without values. Where a plain twin would merge, it then asks:
 
@@ -68,7 +68,7 @@ VIEW_TRIES = 2 * TRIES_PER_DEADLINE  # masked values are twice as large as plain
 
 
 class SecureTwin(Twin):
-    """A `Twin` for settings with masks. Its aggregator must be linear, and its pace in lockstep."""
+    """Twin with secure aggregation. Needs a linear aggregator and synchronous rounds."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)

@@ -1,4 +1,4 @@
-"""What the technical words of the pages mean; each section explains those that it brings up."""
+"""Glossary of the HTML pages; each section explains the terms that it uses."""
 
 from __future__ import annotations
 

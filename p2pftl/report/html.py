@@ -1,4 +1,4 @@
-"""Functions that build HTML and SVG text.
+"""Build HTML and SVG markup.
 
 Names and texts of a run must pass `escape_text`, or a function here that calls it.
 """

@@ -1,4 +1,4 @@
-"""Sentences about a run: its setup, its results, its incidents and their consequences."""
+"""Describe a run in sentences: setup, results, incidents and their consequences."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Functions that format numbers and settings for the live view, the log lines and the report."""
+"""Format numbers and settings for the live view, the log lines and the report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a run with DP-SGD promises and has spent, and what its audit found, in figures and words."""
+"""Summarise the differential privacy guarantee of a run, its spent budget and its audit."""
 
 from __future__ import annotations
 

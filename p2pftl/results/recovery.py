@@ -1,4 +1,4 @@
-"""Days from a change of a scanner's protocol until the answers of its twin can be trusted.
+"""Measure the days that a twin's model needs to recover from a change of scan protocol.
 
 Answers are trustworthy from the first test after which the leading metric stays within
 `evaluate.recovery_threshold` for HOLD_DAYS days. The test patients are scanned as the scanner is at
@@ -26,7 +26,7 @@ DayCurve = Sequence[tuple[float, float]]
 
 @dataclass(frozen=True)
 class Recovery:
-    """What followed one change of a scanner.
+    """Recovery of a twin's model after one change of its scanner.
 
     Attributes:
         twin: twin of the scanner

@@ -1,4 +1,4 @@
-"""Masks as a user sees them: how many sums were given up, and what the rank audit found."""
+"""Report the aborted sums and the rank audit of secure aggregation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ASSUMPTIONS = "one curious twin, no faults, values that only mix (training hides
 
 @dataclass
 class SecureSums:
-    """Counts the sums of a run with masks.
+    """Counts of completed and aborted sums in secure aggregation.
 
     Attributes:
         completed: sums that twins got

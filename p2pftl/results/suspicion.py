@@ -1,4 +1,4 @@
-"""Who was refused, by whom and why, and which participants are suspected of lying."""
+"""Track refused messages, and identify suspected attackers."""
 
 from __future__ import annotations
 

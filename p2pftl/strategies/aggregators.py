@@ -1,4 +1,4 @@
-"""Aggregators: how one twin merges what it heard into its own model.
+"""Gossip aggregators: D-PSGD, gossip learning, neighbourhood FedAvg and push-sum.
 
 Common to all: fold in order of sender, accumulate in float64, round once; arrival order changes no
 bit.
@@ -16,7 +16,7 @@ from p2pftl.protocol.interfaces import Aggregator, SharedModel, WeightedUpdate
 
 @dataclass(frozen=True)
 class WeightedMean(Aggregator):
-    """x_i <- x_i + sum_j W_ij (z_j - x_i), with W from the mixing policy (D-PSGD, Lian 2017).
+    """D-PSGD (Lian 2017): x_i <- x_i + sum_j W_ij (z_j - x_i), with W from the mixing policy.
 
     In difference form a missing neighbour falls back to the own model without renormalising.
     """
@@ -38,8 +38,7 @@ class WeightedMean(Aggregator):
 
 @dataclass(frozen=True)
 class AgeWeighted(Aggregator):
-    """Gossip learning: models are averaged by age, the age becomes the oldest (Ormandi 2013,
-    Hegedus 2021).
+    """Gossip learning: average models, weighted by their age (Ormandi 2013, Hegedus 2021).
 
     x <- sum_k t_k x_k / sum_k t_k over own and heard, t <- max_k t_k; the plain mean if all ages
     are 0. With one update it is the published pairwise rule; with several it does not depend on
@@ -61,8 +60,7 @@ class AgeWeighted(Aggregator):
 
 @dataclass(frozen=True)
 class NeighbourhoodFedAvg(Aggregator):
-    """x_i <- sum_k n_k x_k / sum_k n_k over own and heard, n the training samples: FedAvg's mean,
-    taken by every twin for itself.
+    """Decentralised FedAvg: average the own and received models, weighted by training samples.
 
     Of each sender only versions newer than those merged already count; a twin keeps the number of
     the last one (`v` of BrainTorrent, Roy et al. 2019, whose merge this is). Mixing weights and the
@@ -93,7 +91,7 @@ class NeighbourhoodFedAvg(Aggregator):
 
 @dataclass(frozen=True)
 class PushSum(Aggregator):
-    """Stochastic gradient push (Assran 2019): twins send shares of (x, w) and sum what they hear.
+    """Stochastic gradient push (Assran 2019): send shares of (x, w), and sum those received.
 
     The model in use is z = x / w.
 

@@ -1,4 +1,4 @@
-"""Codecs: encode a float32 vector as payload bytes, and decode it."""
+"""Compression of updates: float32, float16, int8 quantisation and top-k sparsification."""
 
 from __future__ import annotations
 

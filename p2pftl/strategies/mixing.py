@@ -21,7 +21,7 @@ infinitely far from them.
 
 @dataclass(frozen=True)
 class Metropolis:
-    """W_ij = 1 / (1 + max(d_i, d_j)).
+    """Metropolis-Hastings weights: W_ij = 1 / (1 + max(d_i, d_j)).
 
     It is symmetric, so the mean of all twins is conserved (Xiao, Boyd, Lall 2005).
     """
@@ -32,7 +32,7 @@ class Metropolis:
 
 @dataclass(frozen=True)
 class Uniform:
-    """W_ij = 1 / (1 + d_i): the plain mean of the neighbourhood.
+    """Uniform weights, the mean of the neighbourhood: W_ij = 1 / (1 + d_i).
 
     Rows sum to one, columns only on regular graphs. On other graphs the common model that gossip
     converges to weights twin i by 1 + d_i.
@@ -44,7 +44,7 @@ class Uniform:
 
 @dataclass(frozen=True)
 class Similarity:
-    """W_ij = s_ij min(q_i, q_j) / (1 + max(d_i, d_j)): similar scanners weigh more.
+    """Weight similar scanners more: W_ij = s_ij min(q_i, q_j) / (1 + max(d_i, d_j)).
 
     s_ij = floor + (1 - floor) exp(-|(f_i - f_j) / scale|^2 / (2 tau^2 6)) is the similarity of the
     fingerprints f, and q the quality of a device; a twin of quality 0 is isolated (SCANNER_TWIN.md

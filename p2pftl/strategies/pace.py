@@ -1,4 +1,4 @@
-"""Pace policies: when a round closes and how much a late update counts."""
+"""Synchronous and asynchronous rounds: deadlines and the discount of stale updates."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from annotated_types import Ge, Gt, Le
 
 @dataclass(frozen=True)
 class Synchronous:
-    """A round closes when the messages of all partners have arrived, or at the deadline.
+    """Close a round when the messages of all partners have arrived, or at the deadline.
 
     An edge counts only if the messages of both its ends arrive in time, so the mixing stays
     symmetric; late updates are dropped.
@@ -39,7 +39,7 @@ class Synchronous:
 
 @dataclass(frozen=True)
 class Asynchronous:
-    """A round merges the updates that have arrived, and never waits.
+    """Merge the updates that have arrived, and never wait.
 
     An update `lag` rounds behind the receiver has its weight multiplied by (1 + lag)^-power.
 

@@ -17,7 +17,7 @@ CACHED_PAIR_ROUNDS = 1 << 10
 
 @dataclass(frozen=True)
 class DisjointPairs:
-    """Each round draws disjoint pairs of twins at random; in each pair one twin sends to the other.
+    """Draw random disjoint pairs of twins in each round; one of each pair sends to the other.
 
     Used by Def-KT (Li et al. 2021).
 

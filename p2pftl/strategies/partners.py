@@ -1,4 +1,4 @@
-"""Partner policies: which of its neighbours a twin sends to in a round."""
+"""Peer selection: choose the neighbours that a twin sends to in a round."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class AllNeighbours:
 
 @dataclass(frozen=True)
 class NoPartners:
-    """Send to no neighbour: every twin learns alone, the lower bound of every comparison."""
+    """Send to no neighbour: the local-only baseline, the lower bound of every comparison."""
 
     directed: ClassVar[bool] = False
 

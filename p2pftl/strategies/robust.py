@@ -1,4 +1,4 @@
-"""Aggregators that stand some lying neighbours (Byzantine-robust rules; ALGORITHMS.md section 9).
+"""Byzantine-robust aggregation rules for gossip (docs/robust.md).
 
 All see the own model as one more input. None believes what a sender says of its samples or age.
 """
@@ -29,7 +29,7 @@ COLUMNS_AT_ONCE = 16_384  # so that no temporary array is as large as all models
 
 @dataclass(frozen=True)
 class RobustAggregator(Aggregator):
-    """Base of the robust rules; a rule adds `combine`.
+    """Base class of the Byzantine-robust rules; a rule implements `combine`.
 
     With fewer updates than the rule needs, the attackers may be the majority. The twin then keeps
     its own model, and every sender has weight 0.
@@ -92,7 +92,7 @@ class RobustAggregator(Aggregator):
 
 @dataclass(frozen=True)
 class CoordinateMedian(RobustAggregator):
-    """The median of each parameter (Yin et al. 2018)."""
+    """Coordinate-wise median (Yin et al. 2018)."""
 
     stands_more: ClassVar[bool] = True
 
@@ -102,7 +102,7 @@ class CoordinateMedian(RobustAggregator):
 
 @dataclass(frozen=True)
 class TrimmedMean(RobustAggregator):
-    """The mean of each parameter without its `attackers` largest and smallest values (Yin 2018)."""
+    """Coordinate-wise mean without the `attackers` largest and smallest values (Yin 2018)."""
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
         return trim_coordinates(models, self.attackers)
@@ -110,7 +110,7 @@ class TrimmedMean(RobustAggregator):
 
 @dataclass(frozen=True)
 class Krum(RobustAggregator):
-    """The one model that is closest to its n - f - 2 nearest others (Blanchard et al. 2017)."""
+    """Krum: select the model closest to its n - f - 2 nearest others (Blanchard et al. 2017)."""
 
     def count_needed_neighbours(self, attackers: int) -> int:
         return 2 * attackers + 2
@@ -129,7 +129,7 @@ class Krum(RobustAggregator):
 
 @dataclass(frozen=True)
 class MultiKrum(Krum):
-    """The mean of the n - f models with the best Krum scores (Blanchard et al. 2017)."""
+    """Multi-Krum: average the n - f models with the best Krum scores (Blanchard et al. 2017)."""
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
         return average_chosen(models, self.rank_models(models)[: len(models) - self.attackers])
@@ -137,7 +137,7 @@ class MultiKrum(Krum):
 
 @dataclass(frozen=True)
 class GeometricMedian(RobustAggregator):
-    """The point with the least sum of distances to all models (RFA; Pillutla et al. 2022).
+    """Geometric median: minimise the sum of distances to all models (RFA; Pillutla 2022).
 
     Attributes:
         iterations: steps of the smoothed Weiszfeld algorithm, from the coordinate median
@@ -157,7 +157,9 @@ class GeometricMedian(RobustAggregator):
 
 @dataclass(frozen=True)
 class CentredClipping(RobustAggregator):
-    """v <- v + mean_j clip(x_j - v, radius), from the own model (Karimireddy, He, Jaggi 2021).
+    """Centred clipping (Karimireddy, He, Jaggi 2021), starting from the own model.
+
+    v <- v + mean_j clip(x_j - v, radius).
 
     Attributes:
         radius: longest pull of one model; null: the median distance of all models from v
@@ -182,7 +184,7 @@ class CentredClipping(RobustAggregator):
 
 @dataclass(frozen=True)
 class CSPlus(RobustAggregator):
-    """Gossip with every difference clipped to a radius that the nearest neighbours set.
+    """Clipped gossip (CS+): clip each difference to a radius set by the nearest neighbours.
 
     x_i <- x_i + sum_j W_ij clip(z_j - x_i, tau). tau is the largest distance within which the
     neighbours weigh at most all weights less twice the `attackers` largest (CS+; Gaucher,
@@ -205,7 +207,7 @@ class CSPlus(RobustAggregator):
 
 @dataclass(frozen=True)
 class NearestNeighbourAveraging(RobustAggregator):
-    """The mean of the own model and all received ones but the `attackers` farthest from it.
+    """Nearest-neighbour averaging (NNA): drop the `attackers` farthest models, average the rest.
 
     NNA of Farhadkhani et al. 2023.
     """

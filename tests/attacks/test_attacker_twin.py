@@ -1,4 +1,4 @@
-"""What attackers send, among toy twins."""
+"""Test the messages that Byzantine toy twins send."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An attacker that tries to get more than its share: by its header, its layers or its timing."""
+"""Test attackers that seek extra weight through their header, layers or timing."""
 
 from __future__ import annotations
 

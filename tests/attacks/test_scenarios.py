@@ -1,4 +1,4 @@
-"""Attacks and robust rules as a user meets them: in scenarios, plans, summaries and reports."""
+"""Test attacks and robust rules in scenarios, plans, summaries and reports."""
 
 from __future__ import annotations
 

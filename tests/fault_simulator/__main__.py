@@ -1,4 +1,4 @@
-"""Command of the simulator of faults: `make simulate SEEDS=1000`, `make simulate SEED=417`."""
+"""Run the fault simulator: `make simulate SEEDS=1000`, `make simulate SEED=417`."""
 
 from __future__ import annotations
 

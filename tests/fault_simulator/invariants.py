@@ -1,4 +1,4 @@
-"""What must hold of the events of any run, whatever happened in it."""
+"""Invariants of the events of any simulated run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A swarm of simulated processes, which work, send and die at random moments."""
+"""Executor with simulated processes, which work, send and die at random moments."""
 
 from __future__ import annotations
 

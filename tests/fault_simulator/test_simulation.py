@@ -1,6 +1,4 @@
-"""Random scenarios with faults, the seeds that once found something, and proof that a fault of
-ours would be found.
-"""
+"""Test random fault scenarios, regression seeds, and that injected bugs are detected."""
 
 from __future__ import annotations
 

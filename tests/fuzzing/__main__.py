@@ -1,4 +1,4 @@
-"""Run the fuzzer: `python -m tests.fuzzing`, 1,000,000 mutated and 100,000 lying messages."""
+"""Run the fuzzer: `python -m tests.fuzzing`, 1,000,000 mutated and 100,000 forged messages."""
 
 from __future__ import annotations
 

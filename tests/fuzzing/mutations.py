@@ -1,4 +1,4 @@
-"""What an attacker or a broken link can make of a message."""
+"""Mutations of a message by an attacker or a broken link."""
 
 from __future__ import annotations
 

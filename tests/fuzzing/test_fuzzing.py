@@ -1,4 +1,4 @@
-"""Bad messages at real twins and clouds: typed refusals only, and every honest twin goes on."""
+"""Fuzz twins and clouds: bad messages are refused with a code, and honest twins go on."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One participant lies in rightly signed messages."""
+"""Test Byzantine participants that send false claims in correctly signed messages."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A model held as what departed from a common start is that model, and holds no more than it
-must.
-"""
+"""Test that a model stored as a difference from the initial one is exact and small."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The cloud averages what it heard by samples, answers in time, and is missed by nobody when it is
-gone.
-"""
+"""Test the cloud: aggregation, deadlines, and runs that continue without it."""
 
 from __future__ import annotations
 

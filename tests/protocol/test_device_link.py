@@ -1,6 +1,4 @@
-"""The learning feels the device: who is quarantined is not heard, what was acquired meanwhile is
-not learnt from, peers get four signs.
-"""
+"""Test how a scanner's state affects learning: quarantine, withdrawn images, shared status."""
 
 from __future__ import annotations
 

@@ -77,9 +77,7 @@ class TwoNumbers(Pull):
         objective, recipe = SquaredError(TARGETS[self.name]), Recipe(lr=0.1, momentum=0)
         plan, key = DFedPGP().plan(round, self.layout), (self.seed, self.name, round)
         result = train_network(NETWORK, vector, objective, recipe, plan, DFedPGP(), key)
-        return LocalTrainingResult(
-            result.vector, result.loss, result.samples, result.steps, 1.0
-        )
+        return LocalTrainingResult(result.vector, result.loss, result.samples, result.steps, 1.0)
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Rounds without exchange at the end: each twin adapts the last merged model to its own studies."""
+"""Test local fine-tuning of the last merged model in the final rounds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs with masks: the same result as without, and nothing but sums for whoever taps a twin."""
+"""Test secure aggregation in whole runs: the same result, and only sums are revealed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The gossip of whole runs against its theory, and against everything the world can do to it."""
+"""Test whole gossip runs against theory, and under network and process faults."""
 
 from __future__ import annotations
 

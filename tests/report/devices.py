@@ -1,6 +1,4 @@
-"""Devices behind the twins of a staged run: real ones that live their days, and what a mirror would
-tell of them.
-"""
+"""Simulated scanners for the twins of a staged run, and their device events."""
 
 from __future__ import annotations
 

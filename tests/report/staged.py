@@ -1,6 +1,4 @@
-"""A staged run: the events that a swarm of twins on a ring would emit, with everything that can go
-wrong, without training anything.
-"""
+"""Staged run: the events of twins on a ring with every kind of incident, without training."""
 
 from __future__ import annotations
 

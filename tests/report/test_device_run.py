@@ -1,6 +1,4 @@
-"""A run with scanners behind its twins, from the scenario to the pages: the same phantoms as all
-other runs of the tests.
-"""
+"""Test a run with simulated scanners, from the scenario to the pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Metrics for Prometheus: what is handed to ray.util.metrics, without starting Ray."""
+"""Test the metrics that are passed to ray.util.metrics, without starting Ray."""
 
 from typing import ClassVar
 

@@ -1,4 +1,4 @@
-"""The fold that the live view, the plain lines and the summary share."""
+"""Test the run state that the live view, the log lines and the summary share."""
 
 import random
 import subprocess

@@ -1,4 +1,4 @@
-"""summary.json."""
+"""Test the content of summary.json."""
 
 import json
 import math

@@ -1,6 +1,4 @@
-"""What an aggregator remembers: from merge to merge, over a crash, and when other parameters are
-shared.
-"""
+"""Test aggregator state across merges, crashes and changes of the shared parameters."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Every registered codec gives back what it was given, within the error it states, and refuses any
-other number of bytes.
-"""
+"""Test every registered codec: round trip within its stated error, wrong lengths refused."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Gates on vectors: what is tried, what is let in, and that a refused update leaves its weight to
-the own model.
-"""
+"""Test gates on vectors: trials, decisions, and the weight of rejected updates."""
 
 from __future__ import annotations
 

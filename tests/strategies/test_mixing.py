@@ -1,6 +1,4 @@
-"""Mixing matrices keep what gossip averaging needs of them (Xiao, Boyd, Lall 2005), over random
-graphs.
-"""
+"""Test the properties of mixing matrices on random graphs (Xiao, Boyd, Lall 2005)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Every registered pace closes no round before it began and never gives an older update more
-weight.
-"""
+"""Test every registered pace: deadlines, and no greater weight for an older update."""
 
 from __future__ import annotations
 

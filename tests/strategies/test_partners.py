@@ -1,6 +1,4 @@
-"""Partners: seeded choices among the neighbours, each with the in- and out-degree its name
-promises.
-"""
+"""Test peer selection: seeded choices among neighbours, with the promised degrees."""
 
 from __future__ import annotations
 

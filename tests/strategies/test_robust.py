@@ -1,4 +1,4 @@
-"""The robust rules: their definitions, and the properties of ALGORITHMS.md's test table."""
+"""Test the Byzantine-robust rules: their definitions and their robustness."""
 
 from __future__ import annotations
 

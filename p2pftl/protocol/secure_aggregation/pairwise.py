@@ -1,4 +1,4 @@
-"""Pairwise masks: a receiver learns the weighted sum of its neighbours' values, and no single one.
+"""Secure aggregation by pairwise pads: a receiver learns only its neighbours' weighted sum.
 
 Each pair of senders derives one random stream from its X25519 keys. One adds it and the other
 subtracts it, modulo 2^64, so all streams cancel in the sum (Bonawitz et al. 2017, section 4). The
@@ -42,7 +42,7 @@ STREAM_CHUNK = 16_384  # words: zeros, stream and values fit into the cache of a
 
 @dataclass(frozen=True)
 class SecureAggregation:
-    """Pairwise masks: a twin gets only the weighted sum of its neighbours' models.
+    """Secure aggregation: a twin receives only the weighted sum of its neighbours' models.
 
     Attributes:
         k: least number of neighbours in a sum; with fewer the twin keeps its own model
@@ -63,7 +63,7 @@ class SecureAggregation:
 
 @dataclass(frozen=True)
 class PaddedCodec:
-    """The codec of all messages with masks: it encodes no values, and passes bytes on unread."""
+    """Codec for secure aggregation: encodes no values, and passes bytes on unread."""
 
     partial: ClassVar[bool] = False
 
@@ -91,7 +91,7 @@ class ViewMember:
 
 @dataclass(frozen=True)
 class View:
-    """Everything that the members of one sum must agree on.
+    """Members, nonces and weights of one secure sum, on which all members must agree.
 
     Attributes:
         receiver: name of the twin that gets the sum

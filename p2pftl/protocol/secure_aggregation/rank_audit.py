@@ -1,4 +1,4 @@
-"""Rank audit: whose values a curious twin can work out from all that it receives.
+"""Rank audit: find the models that an honest-but-curious twin can reconstruct.
 
 The twins' values at the start are the unknowns, and each round multiplies them by its mixing
 matrix. Whatever a twin receives is then a linear equation in them, and a value is exposed if its
@@ -59,7 +59,8 @@ def audit_rank(
     Args:
         names: names of all twins
         rounds: weights of each round; rounds that are alike should be the same object
-        sums_only: whether a twin gets only the weighted sum of its senders, else each of their models
+        sums_only: whether a twin gets only the weighted sum of its senders, else each of their
+            models
         work_limit: multiplications after which the remaining observers are left out; those with the
             fewest senders come first
     """

@@ -1,4 +1,4 @@
-"""Sealing: encrypts a message so that only its receiver can read it (ChaCha20-Poly1305, RFC 8439).
+"""Authenticated encryption of messages (ChaCha20-Poly1305, RFC 8439).
 
 encrypted head:    b"P2PS" | nonce | encrypted(payload key | length u16 | signature | head)
 encrypted payload: encrypted(payload)
@@ -36,7 +36,7 @@ _BUFFERS = BufferPool(capacity=8)  # one for all twins of a process, which take 
 
 
 class MessageCipher:
-    """Seals and opens the messages of one participant.
+    """Encrypt and decrypt the messages of one participant.
 
     Args:
         keys: keys of the participant

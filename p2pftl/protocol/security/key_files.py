@@ -1,4 +1,4 @@
-"""A folder with the keys of a real federation: NAME.key (private) and NAME.pub for each one.
+"""Key files of a federation: NAME.key (private) and NAME.pub for each participant.
 
 Each file holds two PEM blocks, first the Ed25519 key and then the X25519 key, as OpenSSL writes
 them: PKCS #8 without a password, and SubjectPublicKeyInfo.

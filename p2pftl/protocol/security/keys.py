@@ -56,7 +56,7 @@ class PrivateKeys:
 
 @dataclass(frozen=True)
 class KeyRing:
-    """What all participants of one run know.
+    """Public key material that all participants of a run share.
 
     Attributes:
         public: public keys by name of the participant
@@ -69,7 +69,7 @@ class KeyRing:
 
 
 class ParticipantKeys:
-    """What one participant holds: its own private keys, and the public keys of all.
+    """A participant's own private keys, and the public keys of all.
 
     Args:
         name: name of the participant

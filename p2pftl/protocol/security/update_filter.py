@@ -1,4 +1,4 @@
-"""The screen: refuses models that honest training does not produce, before any aggregator.
+"""Update filter: reject anomalous updates before aggregation.
 
 It is coarse on purpose. It changes no bit of a run in which it refuses nothing, so it can be the
 default; an attacker that stays within its limits needs a robust aggregator. Directions are compared

@@ -1,4 +1,4 @@
-"""Memory for large payloads that is used again, instead of being given back to the kernel.
+"""Reuse the buffers of large payloads.
 
 glibc maps each block above 32 MB anew, and the first write to new pages takes longer than to
 encrypt them.
@@ -16,7 +16,7 @@ MIN_POOLED_BYTES = 32 << 20
 
 
 class BufferPool:
-    """Lends byte arrays, and takes each back when nothing refers to it any more.
+    """Pool of byte arrays; each is reused once nothing refers to it.
 
     Args:
         capacity: most buffers that are kept while nobody uses them

@@ -1,4 +1,4 @@
-"""Mailbox: turns received messages into updates, each at most once, and refuses invalid ones."""
+"""Validate, deduplicate and decode received messages."""
 
 from __future__ import annotations
 

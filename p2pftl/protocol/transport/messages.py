@@ -1,4 +1,4 @@
-"""Messages: the messages that travel over a link.
+"""Wire format of messages, and its validation.
 
 b"P2PF" | version u8 | header length u16 | payload length u64 | header | payload
 
@@ -172,7 +172,7 @@ _HEADER_TYPES: Mapping[str, type] = {
 
 @dataclass(frozen=True)
 class MessageExpectation:
-    """What a receiver accepts.
+    """Constraints that a received message must meet.
 
     Attributes:
         run: id of the run

@@ -1,4 +1,4 @@
-"""Proofs that a twin has reached a round, so that a few attackers cannot make others skip rounds.
+"""Signed proofs of a twin's round, so that a few attackers cannot make others skip rounds.
 
 In lockstep a twin that fell behind joins the round of its peers. A header alone cannot justify
 that, because its sender may lie. So each message brings the signatures of other twins, its

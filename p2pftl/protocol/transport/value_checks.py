@@ -1,4 +1,4 @@
-"""Values that no model can have: not finite, huge, or a variance below zero."""
+"""Reject invalid model values: not finite, huge, or a negative variance."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The figures of a run by name, filled with the numbers of its report."""
+"""Catalogue of a run's figures by name, built from the data of its report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Charts of curves: the twins' learning, and the control charts of a scanner."""
+"""Line charts: learning curves, and the control charts of a scanner."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ LINE_STYLES: dict[str, dict[str, Any]] = {
 
 @dataclass(frozen=True)
 class CurveChart:
-    """Mean, range and single curves of the twins, and the mean without exchange.
+    """Mean, range and single curves of the twins, and the mean of the local-only baseline.
 
     Attributes:
         plot: the curves; its title is written at the y axis

@@ -1,4 +1,4 @@
-"""A figure: one chart that is saved as a picture or as a table, and the style of all of them."""
+"""Save a chart as an image or a table, in a common style."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ UNDATED: dict[str, dict[str, Any]] = {"pdf": {"CreationDate": None}, "svg": {"Da
 
 
 class Chart(Protocol):
-    """What a figure shows."""
+    """Interface of the content of a figure."""
 
     @property
     def size(self) -> tuple[float, float]:

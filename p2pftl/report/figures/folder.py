@@ -1,4 +1,4 @@
-"""The folder `figures` of a run or a comparison, whose files must not outlive their numbers.
+"""Manage the folder `figures` of a run or a comparison, and remove stale files.
 
 `p2pftl figures` lists what it wrote there. So these files can be removed when the results change,
 and what a user has added or edited stays.

@@ -1,4 +1,4 @@
-"""Charts of pairs: matrices of classes or of participants, and the graph of the network."""
+"""Heat maps of classes or participants, and the network graph."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MAX_COLUMN_MATRIX = 16  # a matrix with more lines of names is as wide as the pa
 
 @dataclass(frozen=True)
 class MatrixChart:
-    """A matrix of tinted cells, with numbers where they fit.
+    """Heat map, with numbers in the cells that are large enough.
 
     Attributes:
         cells: values [row, column], None where there is none

@@ -62,7 +62,7 @@ POINT_STYLES: dict[str, dict[str, Any]] = {
 
 @dataclass(frozen=True)
 class ScoreChart:
-    """The last score of each twin, with exchange and without.
+    """Final score of each twin, beside its local-only baseline.
 
     Attributes:
         scores: (twin, score without exchange, score with exchange)
@@ -146,7 +146,7 @@ class Period(NamedTuple):
 
 @dataclass(frozen=True)
 class TimelineChart:
-    """What each participant did, or what state its scanner was in, over time.
+    """Timeline of each participant's activity, or of its scanner's state.
 
     Attributes:
         periods: bars and points, in the order of the rows

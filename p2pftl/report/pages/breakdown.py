@@ -1,4 +1,4 @@
-"""The section of the report with metrics by structure, or by whatever part a task reports."""
+"""Render the report section with metrics by structure, or by another part of a task."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The section of the report with the confusion matrices."""
+"""Render the report section with the confusion matrices."""
 
 from __future__ import annotations
 

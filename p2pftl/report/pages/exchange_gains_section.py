@@ -1,4 +1,4 @@
-"""The section of the report on the gains of the exchanges that a gate measured."""
+"""Render the report section on exchange gains and negative transfer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The section of the report on differential privacy, and on the audit of the run."""
+"""Render the report section on differential privacy and the membership inference audit."""
 
 from __future__ import annotations
 

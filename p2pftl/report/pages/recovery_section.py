@@ -1,4 +1,4 @@
-"""The section of the report on what followed a change of a scanner's protocol."""
+"""Render the report section on recovery after a change of scan protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The report of a run: an HTML file that needs no network, and one more page per scanner."""
+"""Write the self-contained HTML report of a run, and one page per scanner."""
 
 from __future__ import annotations
 

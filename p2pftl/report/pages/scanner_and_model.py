@@ -1,4 +1,4 @@
-"""The table of the report with the condition of each scanner beside the scores of its model."""
+"""Render the table of each scanner's condition beside the scores of its model."""
 
 from __future__ import annotations
 

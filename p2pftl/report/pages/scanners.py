@@ -1,4 +1,4 @@
-"""The section of the report on the scanners: a timeline and a table with links to their pages."""
+"""Render the report section on the scanners: a timeline and a table that links their pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The sections of the report; each `render_...` function returns one section as HTML."""
+"""Render the main sections of the report; each `render_...` function returns HTML."""
 
 from __future__ import annotations
 

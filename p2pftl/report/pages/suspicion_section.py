@@ -1,4 +1,4 @@
-"""The section of the report on participants whose messages or models were refused as dishonest."""
+"""Render the report section on refused messages and suspected attackers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The section of the report on traffic: bytes per participant, score by bytes, lost messages."""
+"""Render the report section on communication cost and lost messages."""
 
 from __future__ import annotations
 

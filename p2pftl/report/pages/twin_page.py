@@ -1,4 +1,4 @@
-"""The page of a twin in the report: the life of its scanner, and the effect on the learning.
+"""Render a twin's page: the history of its scanner, and the effect on learning.
 
 The pages are files in the folder `twins/` of a run.
 """

@@ -1,4 +1,4 @@
-"""The console of all views that rich draws."""
+"""Console for all terminal views, based on rich."""
 
 from __future__ import annotations
 
@@ -22,6 +22,4 @@ class TerminalConsole(Console):
     ) -> Iterable[Segment]:
         """Render an object; it calls this for each object within it."""
         for text, style, control in super().render(renderable, options):
-            yield Segment(
-                text if control else escape_control_characters(text), style, control
-            )
+            yield Segment(text if control else escape_control_characters(text), style, control)

@@ -1,4 +1,4 @@
-"""Progress of a run as plain ASCII lines, for log files: one per round and one per incident."""
+"""Log the progress of a run as plain ASCII lines: one per round and one per incident."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The plan of a run as a page for the terminal: graph, data, model, predicted cost, incidents."""
+"""Print the plan of a run: graph, data, model, predicted cost and incidents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""dFLMoE: the heads of other twins as experts, mixed by a gate that stays with its twin.
+"""dFLMoE: a mixture of experts from other twins' heads, with a local gating network.
 
 See Xie et al. 2025 (arXiv:2503.10412). This module imports no torch.
 """
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Experts:
-    """dFLMoE: only heads travel, none is averaged, and a twin answers with a mixture of them.
+    """dFLMoE: share only heads, and predict with a mixture of them as experts.
 
     y = sum_j g_j(x) h_j(f(x)): f is the twin's own body, h_0 its own last layer, h_j the newest one
     of neighbour j, and g a softmax over the experts. After each fit of its own model the twin

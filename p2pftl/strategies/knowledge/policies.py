@@ -1,4 +1,4 @@
-"""Knowledge policies: what a twin learns from received models, on its own studies.
+"""Knowledge transfer: mutual learning, distillation, prototypes and closed-form heads.
 
 See ALGORITHMS.md §5. An aggregator merges the received models at the end of a round; a knowledge
 policy learns from them in the fit of the next round. They can be combined (merge and distil), or a
@@ -120,7 +120,7 @@ class GCML:
 
 @dataclass(frozen=True)
 class Distil:
-    """Learn from the received models' predictions for the twin's own images (distillation).
+    """Knowledge distillation: learn from the received models' predictions on local images.
 
     Added to the loss: weight T^2 KL(received || own) + features (1 - cosine similarity of
     embeddings).
@@ -157,7 +157,7 @@ class Distil:
 
 @dataclass(frozen=True)
 class Similar:
-    """KD-PDFL: before the fit, average with the received models, weighted by similarity.
+    """KD-PDFL: average with the received models by similarity, before local training.
 
     See Jeong, Kountouris 2023. Models are similar if their logits on the twin's own images are:
     D_ij is the 1-D Wasserstein distance between the logits of model j and the own ones, averaged
@@ -179,7 +179,7 @@ class Similar:
 
 @dataclass(frozen=True)
 class Proxy:
-    """ProxyFL: a private model that never leaves its twin learns beside a proxy that is shared.
+    """ProxyFL: train a private model jointly with a proxy model, and share only the proxy.
 
     See Kalra et al. 2023. L_private = (1 - share) CE + share KL(p_proxy || p_private), L_proxy = (1
     - share) CE + share KL(p_private || p_proxy). No gradient flows to the first argument of KL, and
@@ -325,7 +325,7 @@ class Prototypes:
 
 
 class StatisticsHead(ParameterExtension, ABC):
-    """Base of the policies that compute the head from class statistics, see class_statistics.py."""
+    """Base class of closed-form heads, which are computed from class statistics."""
 
     share_model = True
     uses_embeddings = True
@@ -360,7 +360,7 @@ class StatisticsHead(ParameterExtension, ABC):
 
 @dataclass(frozen=True)
 class LdaHead(StatisticsHead):
-    """Replace the head by a linear classifier that is computed from all twins' embeddings.
+    """Closed-form head (LDA): compute the classifier from all twins' embedding statistics.
 
     So no twin's head prefers the classes that it has many images of. Beside its model a twin sends
     the sum of its embeddings and the number of its images per class, and the sum of their outer
@@ -406,7 +406,7 @@ def draw_teacher(student: Student, teachers: Sequence[Teacher]) -> Teacher:
 
 @dataclass(frozen=True)
 class Fed3R(StatisticsHead):
-    """Fed3R: compute the head once from all twins' embeddings, then train from there.
+    """Fed3R: compute a closed-form head once from all twins' embeddings, then train it.
 
     See Fani et al. 2024 and, for `lda`, Guan et al. 2025 (FedCGS, with equal priors). In
     the first rounds twins do not train: they compute the embeddings of their images with the

@@ -1,4 +1,4 @@
-"""SCAFFOLD: control variates that keep local training from drifting apart.
+"""SCAFFOLD: control variates against client drift in local training.
 
 See Karimireddy et al. 2020, algorithm 1. This module imports no torch.
 """
@@ -24,7 +24,7 @@ OWN_PREFIX, MEAN_PREFIX = f"{CONTROL_PREFIX}own.", f"{CONTROL_PREFIX}mean."
 
 @dataclass(frozen=True)
 class Scaffold:
-    """SCAFFOLD: correct each step by how the twin's gradient differs from everybody's.
+    """SCAFFOLD: correct client drift in each local step with control variates.
 
     Steps go along g_i - c_i + c, where c_i is the mean gradient of the twin's last fit and c the
     mean of all c_i. After K steps from x to y: c_i <- c_i - c + (x - y) / (K lr) (option II; with

@@ -35,7 +35,7 @@ The paper's rule of thumb, 0.1 of the longest mean, is lower than twins with few
 
 @dataclass(frozen=True)
 class ClusteredFL:
-    """Split a cluster when its twins still move, but no longer in a common direction.
+    """Clustered FL: split a cluster when its twins' updates are large but point apart.
 
     That is when the longest update is above eps2 and the mean update below eps1. An update is the
     difference between what a twin uploads and what it was sent before, without norm statistics.

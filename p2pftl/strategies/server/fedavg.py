@@ -15,7 +15,7 @@ from p2pftl.strategies.server.similarity import mask_kinds
 
 @dataclass(frozen=True)
 class FedAvg:
-    """x <- sum_i w_i x_i / sum_i w_i over the twins that uploaded.
+    """FedAvg: x <- sum_i w_i x_i / sum_i w_i over the twins that uploaded.
 
     Each tensor is averaged over the twins that sent it.
 

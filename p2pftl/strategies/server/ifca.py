@@ -1,4 +1,4 @@
-"""IFCA: k models, and each twin chooses the one that fits its own studies best.
+"""IFCA: keep k models; each twin chooses the one with the lowest loss on its data.
 
 See Ghosh, Chung, Yin, Ramchandran 2020.
 """
@@ -19,7 +19,7 @@ from p2pftl.strategies.server.similarity import compute_l2_norm, mask_trainable_
 
 @dataclass(frozen=True)
 class IFCA:
-    """Offer k models to every twin; each becomes the mean of the uploads of those that chose it.
+    """IFCA: offer k models to every twin, and average the uploads of those that chose each.
 
     The mean is weighted by samples; a model that no twin chose does not change. The twins of a run
     start with one model, so the k models start as the uploads that are farthest from each other

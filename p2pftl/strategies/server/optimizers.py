@@ -49,8 +49,9 @@ class FedAvgM:
 
 @dataclass(frozen=True)
 class FedAdam:
-    """FedAdam: m <- beta1 m + (1 - beta1) d, v <- beta2 v + (1 - beta2) d^2, x <- x + lr m /
-    (sqrt(v) + tau).
+    """FedAdam: apply Adam on the server to the twins' mean update d.
+
+    m <- beta1 m + (1 - beta1) d, v <- beta2 v + (1 - beta2) d^2, x <- x + lr m / (sqrt(v) + tau).
 
     See Reddi et al. 2021, algorithm 2: m starts at 0 and v at tau^2, without bias correction.
 

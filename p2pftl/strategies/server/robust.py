@@ -1,4 +1,4 @@
-"""A cloud that stands some lying uploads."""
+"""Byzantine-robust aggregation on the server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from p2pftl.strategies.robust import GeometricMedian, RobustAggregator
 
 @dataclass(frozen=True)
 class RobustCloud:
-    """Merge the uploads by a robust rule; every upload counts the same, whatever samples it claims.
+    """Aggregate uploads by a Byzantine-robust rule, ignoring the sample counts they claim.
 
     Only the uploads with the most frequent set of layers are merged and answered. With fewer of
     them than the rule needs there is no answer. The share of each is the figure `weight_TWIN`.

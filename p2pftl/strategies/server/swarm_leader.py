@@ -1,4 +1,4 @@
-"""The merge of swarm learning: a leader merges as soon as enough twins have uploaded.
+"""Swarm Learning: a leader aggregates as soon as enough twins have uploaded.
 
 See Warnat-Herresthal et al. 2021.
 """

@@ -1,4 +1,4 @@
-"""Memory of clustered federated learning: a tree of clusters, their models, and what was sent."""
+"""State of clustered federated learning: the cluster tree and its models."""
 
 from __future__ import annotations
 

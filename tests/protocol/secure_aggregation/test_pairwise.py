@@ -1,4 +1,4 @@
-"""Masks cancel exactly in the sum of a whole view, and in nothing less."""
+"""Test that pairwise pads cancel exactly in the sum of a whole view, and in nothing less."""
 
 from __future__ import annotations
 

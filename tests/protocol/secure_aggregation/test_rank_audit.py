@@ -58,7 +58,9 @@ def test_it_finds_what_rational_arithmetic_finds(order: str, sums_only: bool) ->
                     expected.setdefault(name, {}).setdefault(other, number)
         models = merged
     assert expected
-    assert audit_rank(names, [graphs[key] for key in order], sums_only=sums_only).exposed == expected
+    assert (
+        audit_rank(names, [graphs[key] for key in order], sums_only=sums_only).exposed == expected
+    )
 
 
 def test_known_graphs_give_away_what_their_symmetry_leaves_alone() -> None:

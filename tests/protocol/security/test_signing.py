@@ -1,4 +1,4 @@
-"""Keys, signatures and seals of single messages."""
+"""Test keys, signatures and encryption of single messages."""
 
 from __future__ import annotations
 

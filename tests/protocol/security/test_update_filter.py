@@ -1,4 +1,4 @@
-"""The screen refuses what honest training does not produce, and nothing else."""
+"""Test that the update filter rejects anomalous updates, and only those."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A message is believed after every check, refused by the code of TRUST.md section 8 (M), and
-nothing but MessageRefused ever escapes.
-"""
+"""Test message validation: each defect has its code (docs/errors.md), and no other error escapes."""
 
 from __future__ import annotations
 

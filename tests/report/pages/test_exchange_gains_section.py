@@ -1,4 +1,4 @@
-"""The ledger as it is read: summary.json, the report's section, the plain lines.
+"""Test exchange gains in summary.json, the report and the log lines.
 
 And on a real network.
 """

@@ -1,4 +1,4 @@
-"""The report."""
+"""Test the HTML report of a run."""
 
 import re
 from dataclasses import replace

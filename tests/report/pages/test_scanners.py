@@ -24,7 +24,7 @@ from p2pftl.results.run_state import RunState
 from tests.report.devices import DAY_S, HISTORY, watched
 from tests.report.pages.test_run_report import sound
 from tests.report.staged import png, staged
-from tests.report.terminal.test_live import terminal, screen
+from tests.report.terminal.test_live import screen, terminal
 
 
 @pytest.fixture(scope="module")

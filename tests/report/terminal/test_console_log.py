@@ -1,4 +1,4 @@
-"""What is said where there is no terminal."""
+"""Test the plain log lines that replace the live view without a terminal."""
 
 import io
 import re

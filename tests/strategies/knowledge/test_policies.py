@@ -1,4 +1,4 @@
-"""Learning from models that were heard: the published steps, and what they are good for."""
+"""Test the knowledge transfer methods against their published steps and effects."""
 
 from __future__ import annotations
 

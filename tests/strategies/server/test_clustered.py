@@ -1,6 +1,4 @@
-"""Clustered learning finds the groups that were planted, and nothing where there is nothing to
-find.
-"""
+"""Test that clustered FL finds planted groups, and none where there are none."""
 
 from __future__ import annotations
 

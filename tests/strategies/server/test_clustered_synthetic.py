@@ -1,6 +1,4 @@
-"""Two groups of scanners whose radiologists contradict each other: their twins are told apart on
-phantoms too.
-"""
+"""Test that clustered FL separates two groups with opposed labels on synthetic CT."""
 
 from __future__ import annotations
 
