@@ -194,7 +194,7 @@ class MessageRefused(Event):
     Attributes:
         sender: who really sent it over the link, whatever its header says
         round: round of the receiver
-        code: error code E4xx (TRUST.md)
+        code: error code E4xx (docs/errors.md)
         reason: short text, such as "duplicate" or "late"
     """
 

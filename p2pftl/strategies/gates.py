@@ -1,6 +1,6 @@
 """Gates against negative transfer: validate each update on the receiver's data.
 
-See ALGORITHMS.md §4, Transfer gate. Each update is tried alone: the aggregator merges it as if no
+Each update is tried alone: the aggregator merges it as if no
 other had arrived. A rejected update is left out of the merge, and its weight goes to the twin's own
 model.
 """

@@ -47,10 +47,9 @@ class Similarity:
     """Weight similar scanners more: W_ij = s_ij min(q_i, q_j) / (1 + max(d_i, d_j)).
 
     s_ij = floor + (1 - floor) exp(-|(f_i - f_j) / scale|^2 / (2 tau^2 6)) is the similarity of the
-    fingerprints f, and q the quality of a device; a twin of quality 0 is isolated (SCANNER_TWIN.md
-    section 8). The matrix is symmetric and doubly stochastic. An unknown fingerprint counts as
-    similarity 1, because nothing shows that the scanners differ; doubts about the device are
-    expressed by its quality.
+    fingerprints f, and q the quality of a device; a twin of quality 0 is isolated. The matrix is
+    symmetric and doubly stochastic. An unknown fingerprint counts as similarity 1, because nothing
+    shows that the scanners differ; doubts about the device are expressed by its quality.
 
     Attributes:
         tau: distance at which the similarity has fallen by 0.4

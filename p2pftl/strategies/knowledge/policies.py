@@ -1,6 +1,6 @@
 """Knowledge transfer: mutual learning, distillation, prototypes and closed-form heads.
 
-See ALGORITHMS.md §5. An aggregator merges the received models at the end of a round; a knowledge
+An aggregator merges the received models at the end of a round; a knowledge
 policy learns from them in the fit of the next round. They can be combined (merge and distil), or a
 twin only distils (`aggregator: keep_own`).
 

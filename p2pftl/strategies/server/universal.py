@@ -44,7 +44,7 @@ class UniversalFusion:
     """Average the encoders of the twins, and improve the mean by distillation.
 
     The mean learns to give the same features as each twin's encoder, on images that no twin has
-    (ALGORITHMS.md section 8). The cloud accepts encoders only, no labels, heads or images of a
+    (docs/universal.md). The cloud accepts encoders only, no labels, heads or images of a
     twin.
 
     Attributes:

@@ -1,4 +1,4 @@
-"""Test message validation: each defect has its code (docs/errors.md), and no other error escapes."""
+"""Test message validation: each defect has its error code, and no other error escapes."""
 
 from __future__ import annotations
 
