@@ -140,7 +140,7 @@ class PrivacySpent(Event):
         round: round of the twin
         steps: noisy steps of the twin so far, with those that a crash may have taken
         epsilon: what they spend
-        exhausted: whether the fit was left out, because the budget is too small for it
+        exhausted: whether training was skipped, because the budget is too small for it
     """
 
     round: int
@@ -250,7 +250,7 @@ class SecureSumAborted(Event):
 
     Attributes:
         round: round of the twin
-        reason: "too few neighbours", "unequal weights", "a member fell silent" or "masks did not
+        reason: "too few neighbours", "unequal weights", "a member fell silent" or "pads did not
             cancel"
         silent: neighbours that did not answer its last request
     """

@@ -106,8 +106,8 @@ class AttackerTwin(Twin):
             return False
         number = self._get_current_round().number
         _, senders, _ = find_round_partners(self.world.topology, self.settings, self.name, number)
-        heard = {u.header.sender for u in self.mailbox.waiting if u.header.round >= number}
-        return bool(set(senders) - self.attackers - heard)
+        received = {u.header.sender for u in self.mailbox.waiting if u.header.round >= number}
+        return bool(set(senders) - self.attackers - received)
 
     def _merge(self, t: float) -> None:
         self._overhear()

@@ -35,8 +35,8 @@ class AttackerView:
     twins that are not its neighbours.
 
     Attributes:
-        own: its model after this round's fit
-        start: its model before that fit
+        own: its model after this round's local training
+        start: its model before that training
         honest: the newest model that each honest neighbour has sent it, by name; may be empty
         is_statistic: which elements are running means and variances of normalisation layers
         generator: source of random numbers, a new one for each attacker and round
@@ -106,9 +106,8 @@ class ScriptedAttack:
     """An attack with its attackers and period. A round counts by the time at which it starts.
 
     Attributes:
-        attack: how they lie
-        twins: names of the twins that lie
-        at: virtual time at which they begin, seconds
+        attack: the attack that they make
+        twins: names of the twins that attack at: virtual time at which they begin, seconds
         until: virtual time at which they stop, seconds; null: never
     """
 
@@ -125,12 +124,12 @@ class ScriptedAttack:
             )
 
     def is_active(self, t: float) -> bool:
-        """Return whether the twins lie in a round that starts at virtual time `t`."""
+        """Return whether the twins attack in a round that starts at virtual time `t`."""
         return self.at <= t and (self.until is None or t < self.until)
 
 
 def list_attackers(attacks: Iterable[ScriptedAttack]) -> frozenset[str]:
-    """Return the names of the twins that lie at any time."""
+    """Return the names of the twins that attack at any time."""
     return frozenset(twin for scripted in attacks for twin in scripted.twins)
 
 

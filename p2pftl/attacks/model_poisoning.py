@@ -47,7 +47,7 @@ class LittleIsEnough(Attack):
     """Send mean - z * standard deviation of the honest models (ALIE), which is no outlier.
 
     "A little is enough" (ALIE; Baruch, Baruch, Goldberg 2019). The attacker waits for the models of
-    its own honest neighbours, and counts its own among them. If it hears none, as with a cloud
+    its own honest neighbours, and counts its own among them. If it receives none, as with a cloud
     alone, the size of its own step stands in for the standard deviation.
 
     Attributes:
@@ -70,7 +70,7 @@ class InnerProduct(Attack):
 
     Inner product manipulation (IPM; Xie, Koyejo, Gupta 2019). The attacker waits for the models of
     its own honest neighbours, and counts its own among them. It measures the steps from its own
-    model before the fit.
+    model before local training.
 
     Attributes:
         epsilon: length of the step, in mean honest steps; a plain mean goes backwards above

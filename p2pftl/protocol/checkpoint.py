@@ -130,7 +130,7 @@ class TwinState:
         age: see `SharedModel`
         mass: see `SharedModel`
         aggregator_state: `SharedModel.state`
-        memory: state of the optimiser, None before the first fit
+        memory: state of the optimiser, None before the first local training
         last_sent: shared values as peers know them, see `Codec`; None for a codec without gaps
         incarnations: highest known incarnation of each peer
         device_link: see `DeviceLink.save_state`, None without a device and arriving studies

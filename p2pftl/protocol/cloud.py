@@ -61,7 +61,7 @@ class Cloud:
         layout: parameter layout of the model
         task: scores the cloud's own model on the common test images; None if it has none that is
             complete without the private parts of a twin
-        initial: parameters that all twins start from, for the screen; None if it is not to use them
+        initial: parameters that all twins start from, for the update filter; None to do without
     """
 
     def __init__(

@@ -97,8 +97,8 @@ class CheckingCoordinator(Protocol):
 class Coordinator(Protocol):
     """Server strategy: aggregates the twins' uploads in the cloud (entry point `p2pftl.cloud`).
 
-    One that keeps several models has a class attribute `forms_clusters = True`, so that the screen
-    lets the uploads of a minority through.
+    One that keeps several models has a class attribute `forms_clusters = True`, so that the update
+    filter lets the uploads of a minority through.
     """
 
     def aggregate(

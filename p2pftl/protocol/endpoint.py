@@ -27,7 +27,7 @@ class Endpoint:
     """Network endpoint of a participant: signs outgoing messages and verifies incoming ones.
 
     The size of a message, in events and on a simulated link, is that of its head and its payload.
-    Signature and seal do not count, as TCP and TLS do not; so no result depends on them.
+    Signature and encryption do not count, as TCP and TLS do not; so no result depends on them.
 
     Args:
         keys: keys of the participant

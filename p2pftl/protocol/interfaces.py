@@ -77,7 +77,7 @@ class Aggregator(Protocol):
             does: their elements start from 0 where they are shared for the first time
         linear: True if `merge` returns the sum of the received vectors times the returned weights,
             and the own vector times the rest, with weights that depend on no vector. Only then can
-            it merge under masks; each class must say so itself, it is not inherited.
+            it merge under secure aggregation; each class must say so itself, it is not inherited.
     """
 
     requires_every_update: ClassVar[bool] = False
@@ -160,7 +160,7 @@ class DecodedPayload:
     Attributes:
         values: decoded values, float32
         positions: their positions in the encoded vector, ascending; None if it holds all of them
-        raw: the bytes of a payload that holds no readable values, as with masks
+        raw: the bytes of a payload that holds no readable values, as in secure aggregation
     """
 
     values: Vector
@@ -210,8 +210,8 @@ class Pace(Protocol):
     Attributes:
         lockstep: True if all twins are in the same round and an edge counts only when the messages
             of both ends arrive in time
-        catch_up: whether a twin gives the weight of missing partners to those it heard, and merges
-            the messages of partners that closed the round without it; only for lockstep
+        catch_up: whether a twin gives the weight of missing partners to those that arrived, and
+            merges the messages of partners that closed the round without it; only for lockstep
     """
 
     lockstep: ClassVar[bool]

@@ -28,7 +28,7 @@ class RoundState:
         number: number of the round
         degree: number of peers that the twin sends to
         directed: whether the edges of the round are directed
-        sent: whether the fit has ended and the messages are sent
+        sent: whether local training has ended and the messages are sent
         expected_senders: peers whose messages the twin waits for
         arrival_times: arrival time of the twin's own message at each receiver
         closes: deadline for messages of peers
@@ -342,7 +342,7 @@ def collect_teachers(
     """Return the newest model of each sender as a teacher.
 
     Args:
-        updates: updates received since the last fit
+        updates: updates received since the last local training
         ranges: elements of the model that the updates contain
         vector: parameters of the receiver, which fill all other elements
     """
@@ -367,7 +367,7 @@ def find_missed_round(
     """Return the round that a twin joins if none of its partners waited for it, else None.
 
     It was away, or is slow, so that they had closed its round when its messages arrived. The round
-    is the newest that it has heard of, up to `limit`.
+    is the newest that it knows of, up to `limit`.
     """
     waiting = [update for update in waiting if current.number <= update.header.round <= limit]
     if not current.expected_senders or any(is_edge_active(update, current) for update in waiting):

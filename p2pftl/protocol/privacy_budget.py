@@ -41,7 +41,7 @@ class PrivacyBudget:
     steps_per_crash: int
     file: Path | None = None
     steps: int = field(default=0, init=False)
-    _unpaid: int | None = field(default=None, init=False)  # steps of the fit under way
+    _unpaid: int | None = field(default=None, init=False)  # steps of the training under way
 
     def __post_init__(self) -> None:
         if self.file is None or not self.file.exists():
@@ -83,7 +83,8 @@ class PrivacyBudget:
         )
 
     def charge(self, t: float, round: int) -> list[PrivacySpent]:
-        """Count the steps of the last fit, before its result is used; return its event, if any.
+        """Count the steps of the last training, before its result is used; return its event, if
+        any.
 
         Raises:
             CheckpointError: E509 if `file` cannot be written

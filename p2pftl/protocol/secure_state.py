@@ -28,8 +28,8 @@ class Offer:
         header: header of the message that announced them
         vector: the values; empty once all receivers have them
         receivers: twins that may ask for them
-        nonce: random bytes that all masks on these values depend on, so that other values never get
-            the same masks: not after a revival, not in a resumed run, not in another run
+        nonce: random bytes that all pads on these values depend on, so that other values never get
+            the same pads: not after a revival, not in a resumed run, not in another run
         views: digest of the view that was answered, by receiver
         delivered: receivers to which the answer is not known to be lost
     """
@@ -82,7 +82,7 @@ class PendingSum:
             take any recent values
         present: answer of each neighbour that is there and has values
         view: the agreed sum, None during the roll calls
-        total: sum of the masked values that have arrived
+        total: sum of the padded values that have arrived
         silent: neighbours that have not answered the current request; none between two roll calls
         first_request: message number of the current request; answers to earlier ones are stale
         tries: how often the current request was sent

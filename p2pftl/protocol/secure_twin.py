@@ -1,17 +1,17 @@
 """Twin with secure aggregation: it sends only padded values and receives only sums.
 
-After its fit a twin sends a header without values. Where a plain twin would merge, it then asks:
+After training, a twin sends a header without values. Where a plain twin would merge, it then asks:
 
     roll_call  ->  who is still there?
                <-  present: the nonce of my values
     view       ->  these members, with these weights
-               <-  masked: my weighted values, under masks that depend on this view
+               <-  padded: my weighted values, under pads that depend on this view
 
-So dropouts are left out before any value is sent, and nothing has to be unmasked afterwards. If too
+So dropouts are left out before any value is sent, and no pad has to be removed afterwards. If too
 few neighbours are in time, all partners are called, and the sum takes their newest values.
 
 A sender gives the same values to a receiver in one view only. If a member fails after the view, the
-sum is given up: a smaller one would, together with the member's late message, show its values.
+sum is aborted: a smaller one would, together with the member's late message, show its values.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ ROLL_CALL_TRIES = 3
 LAST_ROUND_CALLS = 8  # no later sum makes up for the last one, and nobody waits for the twin
 SMALL_MESSAGE_BYTES = 2000
 TRIES_PER_DEADLINE = 4
-VIEW_TRIES = 2 * TRIES_PER_DEADLINE  # masked values are twice as large as plain ones
+VIEW_TRIES = 2 * TRIES_PER_DEADLINE  # padded values are twice as large as plain ones
 
 
 class SecureTwin(Twin):
@@ -358,9 +358,9 @@ class SecureTwin(Twin):
         current = self._get_current_round()
         present = pending.weight_members(current, self.settings, t)
         merged = [update for update in present if update.sender in weights]
-        heard = {update.header.sender for update in pending.announced}
+        senders = {update.header.sender for update in pending.announced}
         self.last_merged.update(dict.fromkeys(weights, current.number))
-        self._add_event(build_merged_event(t, self.name, current, weights, None, merged, heard))
+        self._add_event(build_merged_event(t, self.name, current, weights, None, merged, senders))
         # announcements that came during the roll call would pull the twin back into this round
         self.mailbox.take(lambda update: update.header.round <= current.number)
         self.pending_sum = None

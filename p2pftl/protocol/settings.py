@@ -41,7 +41,7 @@ class ProtocolSettings:
         run: identifier of the run, part of every message
         seed: seed of the run
         rounds: number of rounds
-        fine_tune: number of rounds at the end without exchange
+        fine_tune: number of rounds of local fine-tuning at the end
         everyone: names of all twins, sorted
         aggregator: merges the models of peers
         codec: encodes the shared values of a model
@@ -58,7 +58,7 @@ class ProtocolSettings:
         metrics: metrics of the task
         keep_best: whether each twin keeps its best model besides the current one
         encrypt: whether messages are encrypted
-        secure_aggregation: pairwise masks on all values that twins send, None without
+        secure_aggregation: pairwise pads on all values that twins send, None without
         saved_every: number of rounds from one saved state of a twin to the next
         max_samples: most training samples that each twin can have; no limit for others
     """
@@ -96,7 +96,7 @@ class ProtocolSettings:
         return round < self.rounds - self.fine_tune
 
     def relative_training_cost(self, teachers: int) -> float:
-        """Return the cost of a fit with `teachers` teachers relative to one without."""
+        """Return the cost of training with `teachers` teachers relative to one without."""
         return self.knowledge.relative_cost(teachers) if self.knowledge and teachers else 1.0
 
     @cached_property

@@ -1,6 +1,6 @@
 """The digital twin of one scanner, as a pure state machine with an event queue.
 
-One round: start -> fit -> send to partners (in some rounds also to the cloud) -> wait as the pace
+One round: start -> train -> send to partners (in some rounds also to the cloud) -> wait as the pace
 requires -> merge -> next round.
 
 `post(message)` queues a message, `advance(until)` processes the queue up to a virtual time and
@@ -137,9 +137,9 @@ class Twin:
         self.copies = PublicCopies()  # lost with the process; neighbours notice
         self.shared_ranges: Ranges = ()
         # The next two are lost with the process, as the mailbox is.
-        # Updates that the next fit distils from:
+        # Updates that the next local training distils from:
         self.recent_teachers: list[WeightedUpdate] = []
-        # Virtual seconds that the gate's trials took, added to the next fit:
+        # Virtual seconds that the gate's trials took, added to the next local training:
         self.pending_validation_time = 0.0
         self.memory: OptimizerState | None = None
         self.incarnation, self.completed, self.seq, self.chosen_cloud_model = 1, 0, 0, -1
@@ -159,7 +159,7 @@ class Twin:
         self._events: list[events.Event] = []
         self._envelopes: list[Envelope] = []
 
-    # ------------------------------------------------------------------ interface for the swarm
+    # ------------------------------------------------------------------ for the executor
 
     @property
     def vector(self) -> Vector:
@@ -202,7 +202,7 @@ class Twin:
     def advance(self, until: float) -> StepResult:
         """Process events before virtual time `until`.
 
-        Stop earlier at the end of a round or at the start of a fit.
+        Stop earlier at the end of a round or at the start of local training.
         """
         completed = self.completed
         while self.event_queue.next_time() < until and self.completed == completed:
@@ -225,9 +225,9 @@ class Twin:
 
     @property
     def pending_training(self) -> PendingTraining | None:
-        """The fit that has started in virtual time but is not computed yet.
+        """The local training that has started in virtual time but is not computed yet.
 
-        None also for a fit with teachers or with noise.
+        None also for training with teachers or with noise.
         """
         started = self.started_training
         if started is None or started.teachers or self.privacy:
@@ -235,11 +235,11 @@ class Twin:
         return PendingTraining(self.task, self.vector, started.round, started.data)
 
     def train_locally(self) -> None:
-        """Compute the fit that has started, if there is one.
+        """Compute the local training that has started, if there is one.
 
-        The swarm may call this early, to compute several fits in parallel. Otherwise the twin calls
-        it itself when the fit ends in virtual time. Meanwhile another thread may read the twin's
-        model or save its checkpoint.
+        The executor may call this early, to train several twins in parallel. Otherwise the twin
+        calls it itself when the training ends in virtual time. Meanwhile another thread may read
+        the twin's model or save its checkpoint.
         """
         started = self.started_training
         if started is None:
@@ -307,7 +307,7 @@ class Twin:
     def save_checkpoint(self) -> dict[str, Any]:
         """Return the complete state, for `load_checkpoint`.
 
-        A fit that has started is computed again: its result is a function of this state.
+        Local training that has started is computed again: its result is a function of this state.
         """
         shared, started = self.shared_model, self.started_training or self.computed_training
         own = gather_ranges(self.vector, self.shared_ranges)
@@ -510,7 +510,7 @@ class Twin:
         return arrival_times
 
     def _send_changes(self, t: float, receivers: tuple[str, ...]) -> dict[str, float]:
-        """Send each receiver what changed most since it last heard of this twin."""
+        """Send each receiver what changed most since this twin's last message reached it."""
         arrival_times: dict[str, float] = {}
         shared, initial = self.shared_model, gather_ranges(self.model.initial, self.shared_ranges)
         for payload, names in self.copies.encode(
@@ -813,7 +813,7 @@ class Twin:
     ) -> float | None:
         """Send one message; return its arrival time, None if it is lost."""
         event, envelope = self.endpoint.send(header, payload, patience, forged)
-        if self.current_round:  # with masks a twin also answers after its last round
+        if self.current_round:  # secure aggregation goes on after the last round
             self.current_round.bytes_sent += event.bytes
         self._add_event(event)
         if envelope is not None:

@@ -80,11 +80,11 @@ def make_path(points: Iterable[tuple[float, float]], class_: str, closed: bool =
 
 def make_svg(width: float, height: float, *children: str, name: str = "") -> str:
     """Build an SVG image that scales with its column; screen readers read `name` aloud."""
-    frame = f"0 0 {format_coordinate(width)} {format_coordinate(height)}"
+    view_box = f"0 0 {format_coordinate(width)} {format_coordinate(height)}"
     return make_tag(
         "svg",
         *children,
-        viewBox=frame,
+        viewBox=view_box,
         role="img",
         aria_label=name or None,
         style=f"max-width:{format_coordinate(width)}px",

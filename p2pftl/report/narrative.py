@@ -50,12 +50,12 @@ def describe_setup(history: RunHistory) -> str:
     first = f"{spell_number(count).capitalize()} {who} trained {_describe_model(model)} on {kind}"
     goal = plan.goal and f" {plan.goal}"
     if count == 1 and not facts.get("cloud"):
-        return f"{first}{goal}, alone for {format_count(history.last_state.rounds, 'round')}."
+        return f"{first}{goal}, on its own for {format_count(history.last_state.rounds, 'round')}."
     return f"{first}{goal}, each on its own studies only. {_describe_exchange(history, facts)}"
 
 
 def describe_attacks(facts: Mapping[str, Any], suspects: Set[str]) -> str:
-    """Describe who lies and how, and who was noticed; "" if the scenario scripts no attack."""
+    """Describe the scripted attacks, and which attackers were noticed; "" if there are none."""
     if "attacks" not in facts:
         return ""
     script, attackers = "; ".join(facts["attack_script"]), facts["attacks"].keys()
@@ -94,7 +94,7 @@ def describe_source_task(facts: Mapping[str, Any]) -> str:
 
 
 def describe_outcome(document: SummaryDict) -> str:
-    """Describe the test scores, with and without exchange."""
+    """Describe the test scores, and those of the local-only baseline."""
     lead = read_metrics(document).leading
     value = document["mean"].get(lead.key)
     if value is None:
@@ -113,7 +113,7 @@ def describe_outcome(document: SummaryDict) -> str:
         return f"{words}.{_join_remarks(document)}"
     margin, limits = local_baseline["margin"][lead.key], local_baseline["interval"][lead.key]
     return words + (
-        ". The same run without any exchange reaches"
+        ". The local-only baseline reaches"
         f" {format_metric_value(lead, local_baseline['mean'][lead.key])}."
         f" {describe_margin(lead, margin, limits)}"
     )
@@ -287,11 +287,11 @@ def describe_scanners(history: RunHistory) -> str:
 
 
 def describe_rejected_trainings(history: RunHistory) -> str:
-    """Describe how many local fits gave no usable parameters, "" if none."""
+    """Describe how often local training gave no usable parameters, "" if none."""
     if not history.rejected_trainings:
         return ""
-    fits = format_count(history.rejected_trainings, "local fit")
-    return f"{fits} gave no usable parameters; the twin kept those it had."
+    times = format_times(history.rejected_trainings)
+    return f"Local training gave no usable parameters {times}; the twin kept those it had."
 
 
 def format_incident_time(span: IncidentSpan) -> str:
@@ -358,7 +358,7 @@ def _describe_model(model: Mapping[str, Any]) -> str:
 def _describe_exchange(history: RunHistory, facts: Mapping[str, Any]) -> str:
     rounds = format_count(history.last_state.rounds, "round")
     if facts.get("exchange") is False:
-        return f"Nothing was exchanged: every twin learnt alone for {rounds}."
+        return f"Nothing was exchanged: every twin trained only locally for {rounds}."
     policies = facts.get("policies", {})
     topology = str(facts.get("topology", {}).get("kind") or "given").replace("_", " ")
     partners = _PARTNER_PHRASES.get(
@@ -481,5 +481,5 @@ _PARTNER_PHRASES = {
     "random": "neighbours drawn anew each round",
     "none": "nobody",
     "one_peer_exponential": "one partner at a distance that doubles each round",
-    "epidemic": "partners drawn anew from the whole swarm each round",
+    "epidemic": "partners drawn anew from all twins each round",
 }

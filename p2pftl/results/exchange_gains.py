@@ -108,7 +108,7 @@ class ExchangeGains:
         return sum(stats.refused for stats in self.edges.values())
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the ledger as in summary.json: totals, whole merges, and every edge.
+        """Return the gains as in summary.json: totals, whole merges, and every edge.
 
         merges: number of measured merges; worse: those that made their twin worse; merge_gain:
         their mean gain, None if none was measured.

@@ -125,18 +125,18 @@ class RunHistory:
         test_scores: key of a metric -> twin -> its values on the test set
         losses: twin -> training losses
         shards: twin -> its first `TwinReady`, with the sizes of its data sets
-        training_times: twin -> (start, end) of its local fits, virtual seconds
+        training_times: twin -> (start, end) of its local training, virtual seconds
         round_ends: participant -> ends of its rounds, virtual seconds
         end_times: twin -> when it finished or was lost, virtual seconds
         incident_spans: incidents in the order of their events
         traffic: participant -> what it sent and refused
         edge_bytes: the two participants of an edge, sorted -> bytes sent either way
         lost_messages: reason -> messages
-        refused_messages: (error code or "screen:", reason) -> messages
+        refused_messages: (error code or "update filter:", reason) -> messages
         influence: (receiver, sender) -> sum of the weights over all merges
         merges: (virtual seconds, twin, senders) of each merge
         merge_gains: twin -> gain of each merge that was measured
-        rejected_trainings: local fits that gave no usable parameters
+        rejected_trainings: local training runs that gave no usable parameters
         cloud_misses: (virtual seconds, twin) of each missing answer of the cloud
         crashes: crashes, scripted or not
         revivals: restarts after a crash
@@ -240,7 +240,7 @@ class RunHistory:
 
     def _add_refused_message(self, event: events.MessageRefused | events.UpdateRefused) -> None:
         self.traffic[event.twin].refused += 1
-        code = event.code if isinstance(event, events.MessageRefused) else "screen:"
+        code = event.code if isinstance(event, events.MessageRefused) else "update filter:"
         self.refused_messages[code, event.reason] += 1
 
     def _add_merge_gain(self, event: events.ExchangeMeasured) -> None:

@@ -28,7 +28,7 @@ class RayMetrics:
         tags = ("twin",)
         self._run_state = RunState()
         self._loss: Any = metrics.Gauge(
-            "p2pftl_loss", "Mean training loss of the last local fit.", tags
+            "p2pftl_loss", "Mean training loss of the last local training.", tags
         )
         self._score: Any = metrics.Gauge(
             "p2pftl_score", "Last value of a metric.", ("twin", "metric", "split")

@@ -51,7 +51,7 @@ class ParticipantStatus:
     Attributes:
         name: its name; "cloud" for the cloud
         scanner: description of its scanner, "" if unknown
-        activity: "fitting", "waiting" or "merged"
+        activity: "training", "waiting" or "merged"
         open_outages: outages that it is in now
         has_left: whether a scripted incident took it out of the run
         not_joined: whether it joins later
@@ -60,7 +60,7 @@ class ParticipantStatus:
         done: whether it has finished all its rounds
         incarnation: 1, and one more after each restart
         round: last round that it has finished, counted from 1
-        loss: training loss of its last fit
+        loss: training loss of its last local training
         headline_scores: split -> every value of the headline metric so far
         best_scores: the best model so far, after those that were the best before
         metrics: split -> all metrics of the last evaluation
@@ -266,7 +266,7 @@ class RunState:
                 f"{codes.NOT_ROBUST} the rule accepted nobody in"
                 f" {format_count(counts.total(), 'merge')} of"
                 f" {format_count(len(counts), 'twin')}, most often at {twin} ({most} of"
-                f" {self.rounds} rounds): a twin then learns alone"
+                f" {self.rounds} rounds): a twin then trains only locally"
             )
         return warnings
 
@@ -338,7 +338,7 @@ class RunState:
 
     def _on_training_started(self, event: events.TrainingStarted) -> None:
         row = self.get_participant(event.twin)
-        row.activity, row.not_joined = "fitting", False
+        row.activity, row.not_joined = "training", False
         self.first_round = min(self.first_round, event.round)
 
     def _on_training_finished(self, event: events.TrainingFinished) -> None:
@@ -356,8 +356,8 @@ class RunState:
         self._add_note(
             event.t,
             "warn",
-            f"a fit of {event.twin} was thrown away: {event.reason}",
-            kind=f"fit {event.twin}",
+            f"local training of {event.twin} was discarded: {event.reason}",
+            kind=f"training {event.twin}",
         )
 
     def _on_message_sent(self, event: events.MessageSent) -> None:

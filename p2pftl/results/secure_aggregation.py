@@ -40,10 +40,10 @@ class SecureSums:
             return ""
         if isinstance(event, OfferWithheld):
             self.offers_withheld += 1
-            return f"{event.twin} stays out of the masked sums for a round: {event.reason}"
+            return f"{event.twin} stays out of secure aggregation for a round: {event.reason}"
         self.aborted[event.reason] += 1
         self.aborted_by_twin[event.twin] += 1
-        return f"a masked sum was given up: {event.reason}"
+        return f"secure aggregation was aborted: {event.reason}"
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entry `secure_aggregation` of summary.json."""
@@ -56,11 +56,11 @@ class SecureSums:
         }
 
     def describe(self) -> str:
-        """Say in one line how many sums were given up, and why."""
+        """Say in one line how many sums were aborted, and why."""
         lost = self.aborted.total()
         reasons = ", ".join(f"{count} {reason}" for reason, count in self.aborted.most_common())
         sums = format_count(self.completed + lost, "sum")
-        return f"{lost} of {sums} given up" + (f" ({reasons})" if reasons else "")
+        return f"{lost} of {sums} aborted" + (f" ({reasons})" if reasons else "")
 
 
 def describe_exposure(audit: Mapping[str, Any]) -> str:
@@ -84,12 +84,12 @@ def describe_exposure(audit: Mapping[str, Any]) -> str:
     return text
 
 
-def describe_topology_audit(plain: Mapping[str, Any], masked: Mapping[str, Any]) -> list[str]:
-    """Return the lines of `p2pftl topology --audit`, from the audits without and with masks."""
-    with_secure_aggregation = describe_exposure(masked)
-    if masked["without_sum"]:
-        names = _list_names(masked["without_sum"])
-        with_secure_aggregation = f"not possible, no sum of {masked['k']} neighbours for {names}"
+def describe_topology_audit(plain: Mapping[str, Any], secure: Mapping[str, Any]) -> list[str]:
+    """Return the lines of `p2pftl topology --audit`, without and with secure aggregation."""
+    with_secure_aggregation = describe_exposure(secure)
+    if secure["without_sum"]:
+        names = _list_names(secure["without_sum"])
+        with_secure_aggregation = f"not possible, no sum of {secure['k']} neighbours for {names}"
     return [
         f"without secure_aggregation: {describe_exposure(plain)}",
         f"with secure_aggregation: {with_secure_aggregation}",
@@ -98,14 +98,14 @@ def describe_topology_audit(plain: Mapping[str, Any], masked: Mapping[str, Any])
 
 
 def list_secure_aggregation_facts(facts: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return title and text of what the facts of a plan say about masks; empty without masks."""
+    """Return title and text of a plan's facts on secure aggregation; empty if it is off."""
     audit = facts.get("secure_aggregation")
     if audit is None:
         return []
     sums = f"a twin gets only sums of at least {audit['k']} neighbours"
     if audit["aborted"]:
         sums += (
-            f"; even without faults {100 * audit['aborted']:.0f} % of the sums are given up, for"
+            f"; even without faults {100 * audit['aborted']:.0f} % of the sums are aborted, for"
             " too few neighbours or unequal weights"
         )
     if audit["without_sum"]:

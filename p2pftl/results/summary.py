@@ -58,11 +58,11 @@ class RunSummary:
         - mean: mean of each metric over the twins for which it is defined, null if there is none
         - worst: the twin with the worst test `metric`
         - attackers: the attacks of each scripted attacker, only if there are any; mean, worst and
-          control are then those of the other twins
-        - control: see `compare_with_local_baseline`, only if there was a control run
-        - ledger: see `ExchangeGains`, only with a gate
+          local_baseline are then those of the other twins
+        - local_baseline: see `compare_with_local_baseline`, only if it was run
+        - exchange_gains: see `ExchangeGains`, only with a gate
         - privacy: see `summarize_privacy`, only with differential privacy
-        - masks: see `SecureSums`, only with masks
+        - secure_aggregation: see `SecureSums`, only if it is on
         - source: the source task, only if there was one
 
         Args:
@@ -72,7 +72,7 @@ class RunSummary:
             consensus_distance: mean squared distance of the twins' shared parameters from their
                 mean
             versions: package -> version
-            control: summary of the same run without exchange
+            local_baseline: summary of the local-only baseline
             reasons: why status is not "done"
         """
         run_state = self.last_state
@@ -145,15 +145,15 @@ def read_metrics(document: Mapping[str, Any]) -> MetricSet:
 def compare_with_local_baseline(
     twins: Mapping[str, SummaryDict], local_baseline: Mapping[str, SummaryDict], metrics: MetricSet
 ) -> SummaryDict:
-    """Compare each twin with the same twin of the run without exchange, on the test set.
+    """Compare each twin with the same twin of the local-only baseline, on the test set.
 
     Args:
         twins: twin -> its summary, with exchange
-        local_baseline: twin -> its summary, without exchange
+        local_baseline: twin -> its summary in the baseline
         metrics: all metrics of the task
 
     Returns:
-        A dict with these keys. mean: of the control run; margin: mean of (with - without) over the
+        A dict with these keys. mean: of the baseline; margin: mean of (with - without) over the
         twins that have both values; interval: 95 % confidence interval of the margin by Student's
         t, None below two pairs; level: 0.95; pairs: number of twins compared by the leading metric.
     """

@@ -36,9 +36,9 @@ class Refusals:
 class SuspicionTracker:
     """Counts refusals that speak against their sender; late and repeated messages do not.
 
-    A sender is suspected after one message that an honest twin never sends, or after the screen
-    refused its models of ROUNDS_FOR_SUSPICION rounds. Models that are merely unlike the others do
-    not count: a twin with rare data can send these in every round.
+    A sender is suspected after one message that an honest twin never sends, or after the update
+    filter refused its models of ROUNDS_FOR_SUSPICION rounds. Models that are merely unlike the
+    others do not count: a twin with rare data can send these in every round.
 
     Attributes:
         refusals: sender -> reason -> the refused messages
@@ -82,7 +82,7 @@ class SuspicionTracker:
         count = sum(refusals.count for refusals in by_reason.values())
         reason = max(by_reason, key=lambda reason: by_reason[reason].count)
         return (
-            f"{sender} is suspected of lying: {abbreviate_names(receivers)} refused"
+            f"{sender} is a suspected attacker: {abbreviate_names(receivers)} refused"
             f" {format_count(count, 'message')}, {'mostly ' if len(by_reason) > 1 else ''}because:"
             f" {reason}"
         )

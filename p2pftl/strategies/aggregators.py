@@ -40,7 +40,7 @@ class WeightedMean(Aggregator):
 class AgeWeighted(Aggregator):
     """Gossip learning: average models, weighted by their age (Ormandi 2013, Hegedus 2021).
 
-    x <- sum_k t_k x_k / sum_k t_k over own and heard, t <- max_k t_k; the plain mean if all ages
+    x <- sum_k t_k x_k / sum_k t_k over own and received, t <- max_k t_k; the plain mean if all ages
     are 0. With one update it is the published pairwise rule; with several it does not depend on
     their order.
     """
@@ -62,11 +62,12 @@ class AgeWeighted(Aggregator):
 class NeighbourhoodFedAvg(Aggregator):
     """Decentralised FedAvg: average the own and received models, weighted by training samples.
 
-    Of each sender only versions newer than those merged already count; a twin keeps the number of
-    the last one (`v` of BrainTorrent, Roy et al. 2019, whose merge this is). Mixing weights and the
-    discount of old updates play no part. Rows sum to one, columns do not: pure mixing on a fixed
-    graph ends at a mean that weighs twin i by n_i sum_{k in N[i]} n_k, not by n_i, except where
-    everybody hears everybody.
+    x_i <- sum_k n_k x_k / sum_k n_k over own and received models, n the training samples. Of each
+    sender only versions newer than those merged already count; a twin keeps the number of the last
+    one (`v` of BrainTorrent, Roy et al. 2019, whose merge this is). Mixing weights and the discount
+    of old updates play no part. Rows sum to one, columns do not: pure mixing on a fixed graph ends
+    at a mean that weighs twin i by n_i sum_{k in N[i]} n_k, not by n_i, except where the graph is
+    complete.
     """
 
     linear: ClassVar[bool] = True
@@ -98,8 +99,8 @@ class PushSum(Aggregator):
     Column-stochastic only, so directed and time-varying graphs are allowed. The share of a message
     known to be lost is kept, so sum w and sum w z are conserved under loss as long as losses are
     known. A copy holds z and w: z is then an average by mass, exact however small w becomes. For
-    the same reason a fit moves z, where the paper's single gradient step moves x: a whole fit
-    divided by the small w of a twin that sends more than it hears would diverge.
+    the same reason local training moves z, where the paper's single gradient step moves x: a whole
+    update divided by the small w of a twin that sends more than it receives would diverge.
     """
 
     requires_every_update: ClassVar[bool] = True
@@ -119,9 +120,9 @@ class PushSum(Aggregator):
         ), _sum_weights_by_sender(ordered, weights[1:])
 
 
-def _sort_by_sender(heard: Sequence[WeightedUpdate]) -> list[WeightedUpdate]:
+def _sort_by_sender(updates: Sequence[WeightedUpdate]) -> list[WeightedUpdate]:
     """In canonical order: no twin sends another two messages of one round at one time."""
-    return sorted(heard, key=lambda update: (update.sender, update.round, update.staleness))
+    return sorted(updates, key=lambda update: (update.sender, update.round, update.staleness))
 
 
 def _average_models(
@@ -138,7 +139,7 @@ def _average_models(
 def _sum_weights_by_sender(
     ordered: Sequence[WeightedUpdate], weights: Sequence[float]
 ) -> dict[str, float]:
-    """Weight per sender; under push-sum one may have been heard twice."""
+    """Weight per sender; under push-sum one may have sent twice."""
     given: dict[str, float] = {}
     for update, weight in zip(ordered, weights, strict=True):
         given[update.sender] = given.get(update.sender, 0.0) + weight

@@ -157,7 +157,7 @@ class MergeTrial:
         return compute_gain(self.metric, self.own_score, self.measure_score(vector))
 
     def record_decision(self, sender: str, round: int, gain: float | None, reason: str) -> None:
-        """Add an entry to the ledger; `reason` is "" for an accepted update."""
+        """Add an entry to the decisions; `reason` is "" for an accepted update."""
         self.decisions.append(
             {
                 "sender": sender,
@@ -180,7 +180,7 @@ class MergeTrial:
         return value
 
     def finish_decisions(self, weights: Mapping[str, float]) -> tuple[dict[str, Any], ...]:
-        """Return the ledger with the weight that each sender got in the merge.
+        """Return the decisions with the weight that each sender got in the merge.
 
         The weight is 0 if the update was rejected or the cloud's answer replaced the merge.
         """

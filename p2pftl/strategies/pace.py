@@ -17,7 +17,7 @@ class Synchronous:
 
     Attributes:
         deadline: longest wait for the partners after sending, virtual seconds
-        catch_up: whether a twin takes the plain mean of its own model and those it heard when a
+        catch_up: whether a twin takes the plain mean of its own model and those it received when a
             partner is missing, or when all had closed the round without it; without, its own model
             stands in for those that are missing, which conserves the mean over all twins
         witnesses: number of other twins that must confirm a partner's later round before a twin

@@ -60,7 +60,7 @@ class RobustAggregator(Aggregator):
         return possible if self.stands_more else min(self.attackers, possible)
 
     def discount_attackers(self, refused: int) -> RobustAggregator:
-        """Return the rule for the updates that remain after the screen refused some."""
+        """Return the rule for the updates that remain after the update filter refused some."""
         return replace(self, attackers=max(0, self.attackers - refused))
 
     @abstractmethod

@@ -49,11 +49,11 @@ def build_mixing_matrix(
         name: EdgeEnd(degree, (device_statuses or {}).get(name, DeviceStatus()))
         for name, degree in _count_neighbours(graph).items()
     }
-    heard = graph.pred if isinstance(graph, nx.DiGraph) else graph.adj
+    senders = graph.pred if isinstance(graph, nx.DiGraph) else graph.adj
     rows, columns, values = [], [], []
     for i, name in enumerate(names):
         given = [
-            (place[peer], policy.weight(side[name], side[peer])) for peer in sorted(heard[name])
+            (place[peer], policy.weight(side[name], side[peer])) for peer in sorted(senders[name])
         ]
         given.append((i, 1.0 - math.fsum(weight for _, weight in given)))
         rows += [i] * len(given)

@@ -182,7 +182,7 @@ def test_a_fit_that_was_thrown_away_is_noted():
         ]
     )
     assert [(note.text, note.count) for note in board.notes] == [
-        ("a fit of a was thrown away: not finite", 3)
+        ("local training of a was discarded: not finite", 3)
     ]
 
 

@@ -151,7 +151,7 @@ def encode_fixed_point(vector: Vector, weight: float) -> Words:
 
 
 def pad_values(vector: Vector, view: View, keys: ParticipantKeys) -> Words:
-    """Return a member's weighted values in fixed point, hidden by one mask per other member.
+    """Return a member's weighted values in fixed point, hidden by one pad per other member.
 
     Args:
         vector: its values, float32 [n], for which `fits_fixed_point` holds
@@ -171,7 +171,7 @@ def pad_values(vector: Vector, view: View, keys: ParticipantKeys) -> Words:
 
 
 def decode_sum(total: Words) -> npt.NDArray[np.float64] | None:
-    """Return the weighted sum from the sum of all members' words; None if masks are left in it.
+    """Return the weighted sum from the sum of all members' words; None if pads are left in it.
 
     Each element is within 2^-33 per member of the exact sum.
     """

@@ -123,7 +123,7 @@ def discount_refused(policy: Policy, refused: int) -> Policy:
 
 @lru_cache(maxsize=16)
 def _locate_kinds(layout: ParameterLayout, ranges: Ranges) -> Mapping[TensorKind, Ranges]:
-    """Return where the tensors of each screened kind lie in the vector of the shared elements."""
+    """Return where the tensors of each filtered kind lie in the vector of the shared elements."""
     positions: dict[TensorKind, list[tuple[int, int]]] = {}
     offset = 0
     for first, last in ranges:

@@ -101,7 +101,7 @@ class MessageHeader:
     Attributes:
         run: id of the run
         kind: "update" (twin to twin), "upload" (twin to cloud) or "answer" (cloud to twin); with
-            masks also one of SECURE_KINDS (twin to twin)
+            secure aggregation also one of SECURE_KINDS (twin to twin)
         sender: name of the participant that sends it
         incarnation: 1, and one more for each revival of the sender
         receiver: name of the participant it is for

@@ -1,8 +1,8 @@
 """Signed proofs of a twin's round, so that a few attackers cannot make others skip rounds.
 
 In lockstep a twin that fell behind joins the round of its peers. A header alone cannot justify
-that, because its sender may lie. So each message brings the signatures of other twins, its
-witnesses.
+that, because its sender may be an attacker. So each message brings the signatures of other twins,
+its witnesses.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ def build_lifecycle_tracks(device: DeviceHistory) -> list[TimelineTrack]:
     if withheld:
         tracks.append(TimelineTrack("withheld", ticks=withheld))
     adapted = [
-        (device.day(event.t), "alone", f"only normalisation and head trained: {event.reason}")
+        (device.day(event.t), "adaptation", f"only normalisation and head trained: {event.reason}")
         for event in device.adaptations
     ]
     if adapted:

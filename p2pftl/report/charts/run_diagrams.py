@@ -80,7 +80,7 @@ def draw_run_timeline(
 ) -> str:
     """Draw a row per participant over virtual time.
 
-    It shows when the participant was present, fitted its model, finished a round, or was affected
+    It shows when the participant was present, trained its model, finished a round, or was affected
     by an incident.
     """
     names = select_timeline_rows(history, spans)
@@ -123,22 +123,22 @@ def select_timeline_rows(history: RunHistory, spans: Sequence[IncidentSpan]) -> 
 
 def get_presence(history: RunHistory, name: str) -> tuple[float, float]:
     """Return from when to when a participant took part, virtual seconds."""
-    fits = history.training_times.get(name, [])
-    return fits[0][0] if fits else 0.0, history.end_times.get(name, history.end_time)
+    periods = history.training_times.get(name, [])
+    return periods[0][0] if periods else 0.0, history.end_times.get(name, history.end_time)
 
 
 def list_trainings(
     history: RunHistory, name: str, spans: Sequence[IncidentSpan]
 ) -> list[tuple[float, float]]:
-    """Return start and end of a twin's local fits; an outage or a crash ends a fit early."""
+    """Return start and end of a twin's local training runs; an outage or a crash ends one early."""
     outages = [span for span in spans if name in span.twins and span.kind in ("outage", "crash")]
-    fits = []
+    periods = []
     for start, planned_end in history.training_times.get(name, []):
         interruptions = [span.start for span in outages if start <= span.start < planned_end]
         end = min([planned_end, *interruptions])
         if end > start:
-            fits.append((start, min(end, history.end_time)))
-    return fits
+            periods.append((start, min(end, history.end_time)))
+    return periods
 
 
 def get_incident_end(span: IncidentSpan, run_end: float) -> float:
@@ -324,7 +324,7 @@ def _draw_incident_numbers(
 def _draw_timeline_row(
     history: RunHistory, name: str, spans: Sequence[IncidentSpan], x: Scale, y: float, height: float
 ) -> str:
-    """Draw the presence, the local fits, the ends of rounds and the incidents of a participant."""
+    """Draw the presence, the local training, the ends of rounds and the incidents of a participant."""
     row = history.last_state.rows.get(name)
     start, end = get_presence(history, name)
     state = row.state if row else "cloud"
@@ -332,7 +332,7 @@ def _draw_timeline_row(
     presence = make_rect(x(start), y, _compute_bar_width(x, start, end), height, "up", text)
     parts = [make_label(x.pixel_start - 8, y + height - 3, name, "name", "end"), presence]
     parts += [
-        make_rect(x(training[0]), y, _compute_bar_width(x, *training), height, "fit")
+        make_rect(x(training[0]), y, _compute_bar_width(x, *training), height, "training")
         for training in list_trainings(history, name, spans)
     ]
     ticks = "".join(

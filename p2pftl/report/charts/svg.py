@@ -64,7 +64,7 @@ class Plot:
         x_label: written below the x axis
         bands: mean and range over the twins
         twin_curves: twin -> (x, y) points
-        control_bands: mean and range in the run without exchange
+        baseline_bands: mean and range of the local-only baseline
         incident_marks: (x, number, text) of incidents
         format_value: converts a y value to text
     """
@@ -73,7 +73,7 @@ class Plot:
     x_label: str
     bands: Sequence[CurveBand]
     twin_curves: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
-    control_bands: Sequence[CurveBand] = ()
+    baseline_bands: Sequence[CurveBand] = ()
     incident_marks: Sequence[tuple[float, int, str]] = ()
     format_value: Callable[[float], str] = format_metric
 
@@ -89,13 +89,13 @@ def choose_tick_step(raw_step: float) -> float:
 def draw_curves(plot: Plot, width: float = 520, height: float = 284) -> str:
     """Draw the mean as a bold line, the range as a band, and each twin as a thin line.
 
-    The run without exchange is dashed. Incidents are numbered at the top.
+    The local-only baseline is dashed. Incidents are numbered at the top.
     """
     left, right, top, bottom = 44.0, 78.0, 40.0, 40.0
     values = [value for band in plot.bands for value in (band.low, band.high)] + [
-        band.mean for band in plot.control_bands
+        band.mean for band in plot.baseline_bands
     ]
-    xs = [band.x for band in plot.bands] + [band.x for band in plot.control_bands]
+    xs = [band.x for band in plot.bands] + [band.x for band in plot.baseline_bands]
     low, high = _round_axis_limits(min(values), max(values))
     x = Scale(min(0.0, min(xs)) if max(xs) > 0 else 0.0, max(xs) or 1.0, left, width - right)
     y = Scale(low, high, height - bottom, top)
@@ -117,8 +117,10 @@ def draw_curves(plot: Plot, width: float = 520, height: float = 284) -> str:
             text = f"{name}: {plot.format_value(points[-1][1])} at the end"
             curve = make_path([(x(a), y(b)) for a, b in points], "thin")
             parts.append(make_tag("g", make_tooltip(text), curve))
-    if plot.control_bands:
-        parts.append(make_path([(x(band.x), y(band.mean)) for band in plot.control_bands], "other"))
+    if plot.baseline_bands:
+        parts.append(
+            make_path([(x(band.x), y(band.mean)) for band in plot.baseline_bands], "other")
+        )
     parts.append(make_path([(x(band.x), y(band.mean)) for band in plot.bands], "mean"))
     if len(plot.bands) <= 80:
         parts += [_draw_hover_dot(band, x, y, plot) for band in plot.bands]
@@ -145,10 +147,10 @@ def draw_dumbbell_chart(
     metric: Metric,
     width: float = 520,
 ) -> str:
-    """Draw the score of each twin without exchange (ring) and with exchange (dot).
+    """Draw the score of each twin in the local-only baseline (ring) and with exchange (dot).
 
     Args:
-        rows: (twin, score without exchange, score with exchange)
+        rows: (twin, score of the local-only baseline, score with exchange)
         metric: metric of the scores
         width: pixels
     """
@@ -167,7 +169,7 @@ def draw_dumbbell_chart(
         y = top + pitch * (i + 0.5)
         inner = [
             make_tooltip(
-                f"{name}: {format_metric(without)} without, {format_metric(with_)} with exchange"
+                f"{name}: {format_metric(without)} local-only, {format_metric(with_)} with exchange"
             ),
             make_label(left - 12, y + 4, name, "name", "end"),
         ]
@@ -181,7 +183,7 @@ def draw_dumbbell_chart(
             inner.append(make_circle(x(with_), y, 4.5, "dot"))
         parts.append(make_tag("g", *inner))
     return make_svg(
-        width, height, *parts, name=f"test {metric.title} of each twin with and without exchange"
+        width, height, *parts, name=f"test {metric.title} of each twin and its local-only baseline"
     )
 
 
@@ -337,16 +339,16 @@ def _label_curve_ends(plot: Plot, y: Scale, x: float) -> str:
     last = plot.bands[-1].mean
     main_y = y(last)
     parts = [make_label(x, main_y + 4, plot.format_value(last), "end")]
-    if plot.control_bands:
-        baseline_last = plot.control_bands[-1].mean
-        control_y = y(baseline_last)
-        if abs(control_y - main_y) < 32:
+    if plot.baseline_bands:
+        baseline_last = plot.baseline_bands[-1].mean
+        baseline_y = y(baseline_last)
+        if abs(baseline_y - main_y) < 32:
             fits_below = main_y + 32 <= y.pixel_start - 8
             fits_above = main_y - 32 >= y.pixel_end
-            below = fits_below and (control_y >= main_y or not fits_above)
-            control_y = main_y + (32 if below else -32)
-        parts.append(make_label(x, control_y + 4, plot.format_value(baseline_last), "end-other"))
-        parts.append(make_label(x, control_y + 17, "no exchange", "end-name"))
+            below = fits_below and (baseline_y >= main_y or not fits_above)
+            baseline_y = main_y + (32 if below else -32)
+        parts.append(make_label(x, baseline_y + 4, plot.format_value(baseline_last), "end-other"))
+        parts.append(make_label(x, baseline_y + 17, "local-only", "end-name"))
     return "".join(parts)
 
 

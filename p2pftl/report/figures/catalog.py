@@ -79,8 +79,8 @@ def _list_curves(report: ReportData) -> Charts:
     if gate_metric := history.merge_gains and history.last_state.exchange_gains.metric:
         title = f"Gain of whole merges in {report.metrics[gate_metric].title}"
         curves.append(("merge_gain", title, history.merge_gains, {}))
-    for name, title, own, alone in curves:
-        over_time, over_rounds = sections.build_curve_plots(report, title, own, alone)
+    for name, title, own, baseline in curves:
+        over_time, over_rounds = sections.build_curve_plots(report, title, own, baseline)
         if over_rounds.bands:
             yield name, f"{title} by round", CurveChart(over_rounds)
             yield f"{name}_by_time", f"{title} by virtual time", CurveChart(over_time)
@@ -170,7 +170,11 @@ def _list_timeline(report: ReportData) -> Charts:
         label += f" (the {shown} most eventful of {total:,} twins)"
     numbers = [(span.start, span.number) for span in spans if len(spans) <= MAX_NUMBERED_INCIDENTS]
     if periods:
-        yield "timeline", "Fits, rounds and incidents", TimelineChart(periods, label, numbers)
+        yield (
+            "timeline",
+            "Local training, rounds and incidents",
+            TimelineChart(periods, label, numbers),
+        )
 
 
 def _list_periods(report: ReportData, name: str) -> Iterator[Period]:
@@ -178,7 +182,7 @@ def _list_periods(report: ReportData, name: str) -> Iterator[Period]:
     start, end = run_diagrams.get_presence(history, name)
     yield Period(name, "present", start, end)
     for training in run_diagrams.list_trainings(history, name, spans):
-        yield Period(name, "local fit", *training)
+        yield Period(name, "local training", *training)
     for t in history.round_ends.get(name, ()):
         yield Period(name, "end of a round", t, t)
     for span in spans:

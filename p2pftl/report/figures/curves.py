@@ -50,7 +50,7 @@ class CurveChart:
         plot = self.plot
         x_column = X_COLUMNS.get(plot.x_label, plot.x_label)
         yield "series", x_column, "value", "lowest", "highest", "twins"
-        for series, bands in (("mean", plot.bands), ("mean without exchange", plot.control_bands)):
+        for series, bands in (("mean", plot.bands), ("local-only baseline", plot.baseline_bands)):
             for band in bands:
                 yield series, band.x, band.mean, band.low, band.high, band.twins
         for twin, points in plot.twin_curves.items():
@@ -65,7 +65,7 @@ class CurveChart:
         lows, highs = [band.low for band in plot.bands], [band.high for band in plot.bands]
         means = (
             (plot.bands, "mean of the twins", BLUE, "-", "o"),
-            (plot.control_bands, "mean without exchange", VERMILION, "--", "s"),
+            (plot.baseline_bands, "local-only baseline", VERMILION, "--", "s"),
         )
         for bands, label, colour, dashes, marker in means:
             if bands:

@@ -29,7 +29,7 @@ DOT_KINDS = {
     "service": "service",
     "incident": "one-time incident",
     "silent": "update withheld",
-    "alone": "adapting alone",
+    "adaptation": "local adaptation",
 }
 
 

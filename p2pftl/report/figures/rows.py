@@ -34,7 +34,7 @@ HATCHES = ("", "/////", ".....", "xxxxx")
 # in the order of drawing; what went wrong is hatched as well, for print in grey
 BAR_STYLES: dict[str, dict[str, Any]] = {
     "present": {"facecolor": PALE},
-    "local fit": {"facecolor": SKY},
+    "local training": {"facecolor": SKY},
     "switched off": {"facecolor": "white", "edgecolor": ORANGE, "hatch": "//////"},
     "process dead": {"facecolor": VERMILION},
     "other incident": {"facecolor": ORANGE},
@@ -55,7 +55,7 @@ POINT_STYLES: dict[str, dict[str, Any]] = {
     "one-time incident": {"marker": "o", "color": ORANGE, "markersize": 4},
     "service": {"marker": "s", "color": PURPLE, "markersize": 4, "markeredgecolor": "black"},
     "update withheld": {"marker": "v", "color": VERMILION, "markersize": 4},
-    "adapting alone": {"marker": "^", "color": BLUE, "markersize": 4},
+    "local adaptation": {"marker": "^", "color": BLUE, "markersize": 4},
     "lost": {"marker": "X", "color": VERMILION, "markersize": 6},
 }
 
@@ -65,7 +65,7 @@ class ScoreChart:
     """Final score of each twin, beside its local-only baseline.
 
     Attributes:
-        scores: (twin, score without exchange, score with exchange)
+        scores: (twin, score of the local-only baseline, score with exchange)
         x_label: name of the metric
     """
 
@@ -77,16 +77,18 @@ class ScoreChart:
         return COLUMN_WIDTH, compute_height(len(self.scores))
 
     def list_rows(self) -> Iterator[Sequence[object]]:
-        yield "twin", "without_exchange", "value"
+        yield "twin", "local_baseline", "value"
         yield from self.scores
 
     def draw(self, axes: Axes) -> None:
-        has_local_baseline = any(alone is not None for _, alone, _ in self.scores)
-        for row, (_, alone, value) in enumerate(self.scores):
-            if alone is not None and value is not None:
-                axes.plot([alone, value], [row, row], color="#aaaaaa", lw=1)
-            if alone is not None:
-                axes.plot(alone, row, "s", c=VERMILION, mfc="white", ms=5, label="without exchange")
+        has_local_baseline = any(baseline is not None for _, baseline, _ in self.scores)
+        for row, (_, baseline, value) in enumerate(self.scores):
+            if baseline is not None and value is not None:
+                axes.plot([baseline, value], [row, row], color="#aaaaaa", lw=1)
+            if baseline is not None:
+                axes.plot(
+                    baseline, row, "s", c=VERMILION, mfc="white", ms=5, label="local-only baseline"
+                )
             if value is not None:
                 axes.plot(value, row, "o", c=BLUE, ms=4, label="with exchange" * has_local_baseline)
         label_rows(axes, [name for name, *_ in self.scores], self.x_label)

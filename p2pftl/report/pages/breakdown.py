@@ -50,8 +50,8 @@ class Breakdown:
         return {name: twins[name]["test"].get(self.key, {}) for name in honest}
 
     @cached_property
-    def without_exchange(self) -> Mapping[str, Mapping[str, Any]]:
-        """Twin -> part -> value in the run without exchange; empty if there was none."""
+    def local_baseline(self) -> Mapping[str, Mapping[str, Any]]:
+        """Twin -> part -> value in the local-only baseline; empty if there was none."""
         rows = (
             self.report.local_baseline.last_state.honest_rows if self.report.local_baseline else []
         )
@@ -80,8 +80,8 @@ def render_breakdowns(report: ReportData) -> str:
         return ""
     leading = breakdowns[0]
     text = "On the common test set."
-    if leading.without_exchange:
-        text += " In brackets: the same twin without exchange."
+    if leading.local_baseline:
+        text += " In brackets: the same twin in the local-only baseline."
     if leading.has_unknown_parts:
         text += f" *: no {leading.kind} of this name in the twin's own data."
         text += _compare_known_parts(leading)
@@ -119,19 +119,20 @@ def _has_numbers(value: object) -> bool:
 def _compare_known_parts(breakdown: Breakdown) -> str:
     """Return a sentence on the parts that the twins have in their own data."""
     pairs = [
-        (value, alone)
+        (value, baseline)
         for name, parts in breakdown.with_exchange.items()
         for part, value in parts.items()
         if breakdown.is_known(name, part)
         and value is not None
-        and (alone := breakdown.without_exchange.get(name, {}).get(part)) is not None
+        and (baseline := breakdown.local_baseline.get(name, {}).get(part)) is not None
     ]
     if not pairs:
         return ""
-    value, alone = np.mean(pairs, 0).tolist()
+    value, baseline = np.mean(pairs, 0).tolist()
     return (
-        f" Without these, the mean {breakdown.metric.title} is {breakdown.format(value)} with and"
-        f" {breakdown.format(alone)} without exchange."
+        f" Without these, the mean {breakdown.metric.title} is {breakdown.format(value)} with"
+        " exchange and"
+        f" {breakdown.format(baseline)} in the local-only baseline."
     )
 
 
@@ -144,10 +145,10 @@ def _render_table(breakdown: Breakdown) -> str:
 
 
 def _render_cell(breakdown: Breakdown, name: str, part: str) -> str:
-    """Render the value of a twin for one part, and that without exchange in brackets."""
+    """Render the value of a twin for one part, and its local-only baseline in brackets."""
     value = breakdown.format(breakdown.with_exchange[name].get(part))
     cell = escape_text(value if breakdown.is_known(name, part) else f"{value}*")
-    if name not in breakdown.without_exchange:
+    if name not in breakdown.local_baseline:
         return cell
-    alone = breakdown.format(breakdown.without_exchange[name].get(part))
-    return f"{cell} " + make_tag("span", escape_text(f"({alone})"), class_="dim")
+    baseline = breakdown.format(breakdown.local_baseline[name].get(part))
+    return f"{cell} " + make_tag("span", escape_text(f"({baseline})"), class_="dim")

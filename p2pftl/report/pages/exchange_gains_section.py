@@ -38,7 +38,7 @@ def render_exchange_gains(report: ReportData) -> str:
     if not exchange_gains.has_gate:
         return ""
     edges = {edge: stats for edge, stats in exchange_gains.edges.items() if stats.offered}
-    head = make_tag("h2", "What the exchanges gained")
+    head = make_tag("h2", "Exchange gains and negative transfer")
     if not edges:
         return make_tag(
             "section", head, make_tag("p", "There was a gate, and nothing was offered to it.")
@@ -49,7 +49,7 @@ def render_exchange_gains(report: ReportData) -> str:
         "Before a merge each twin tests every update that it was offered, one at a time, on its own"
         f" validation data. Gain: by how much its {metric.title} {verb}; below 0 it is negative"
         " transfer. It is measured at the moment of merging: an update that costs a little then may"
-        " still pay after the next fit."
+        " still pay after the next local training."
     )
     sentences = [
         make_tag("p", escape_text(sentence)) for sentence in describe_exchange_gains(exchange_gains)
@@ -75,7 +75,7 @@ def render_exchange_gains(report: ReportData) -> str:
 
 
 def describe_exchange_gains(exchange_gains: ExchangeGains) -> list[str]:
-    """Describe the ledger in a few sentences: all updates, whole merges, and the worst edge."""
+    """Describe the gains in a few sentences: all updates, whole merges, and the worst edge."""
     total = sum_exchange_stats(exchange_gains.edges.values())
     refused = (
         f"{_format_share(total.refused, total.offered)} refused"
@@ -227,7 +227,7 @@ def _render_worst_edges(edges: EdgeStats) -> str:
     worst = sorted(
         (stats.mean_gain, edge) for edge, stats in edges.items() if stats.mean_gain is not None
     )[:MAX_WORST_EDGES]
-    heads = ("receiver", "sender", ">offered", ">refused", ">negative", ">mean gain", ">heard")
+    heads = ("receiver", "sender", ">offered", ">refused", ">negative", ">mean gain", ">received")
     rows = [
         (
             escape_text(receiver),

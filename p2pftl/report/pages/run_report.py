@@ -49,7 +49,7 @@ def write_run_report(run: Path) -> Path:
     """Write report.html of a run folder, and twins/<twin>.html for twins that have a device.
 
     Reads events.msgpack and, if they exist, summary.json (otherwise computed from the events),
-    previews/<twin>.png, previews/<twin>-<incident>.png and control/events.msgpack.
+    previews/<twin>.png, previews/<twin>-<incident>.png and local_baseline/events.msgpack.
 
     Args:
         run: the run folder

@@ -54,7 +54,7 @@ class ReportData:
     Attributes:
         document: content of summary.json
         history: history of the run
-        control: history of the same run without exchange, if there was one
+        local_baseline: history of the local-only baseline, if there was one
         incident_spans: numbered incidents, in order of their start
         previews: (twin, picture with its sample slices)
         source_report: relative path of the source task's report, "" if there is none
@@ -93,7 +93,7 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
 
     Args:
         report: data of the report
-        privacy: paragraphs on what masks and DP-SGD promise, as HTML
+        privacy: paragraphs on what secure aggregation and DP-SGD promise, as HTML
     """
     document, history = report.document, report.history
     badge = make_tag("span", "synthetic data", class_="badge") if report.synthetic else ""
@@ -128,7 +128,7 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
     )
     if report.local_baseline and 0 < len(document["twins"]) <= charts.MAX_TWIN_CURVES:
         metric, scores = report.metrics.leading, list_final_scores(report)
-        hint = render_legend(("ring", "without exchange"), ("dot", "with exchange"))
+        hint = render_legend(("ring", "local-only baseline"), ("dot", "with exchange"))
         figures = make_tag(
             "div",
             figures,
@@ -136,15 +136,15 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
             class_="beside",
         )
     words = ["twin", "study", "round", "topology", "message", "virtual time"]
-    optional = ("thorax CT phantom", "ggo", "cloud", "95 % interval")
+    optional = ("synthetic CT", "ggo", "cloud", "attacker", "95 % interval")
     words += [word for word in optional if re.search(rf"\b{word}s?\b", lead)]
-    words += ["margin"] if document.get("local_baseline") else []
+    words += ["local-only baseline", "margin"] if document.get("local_baseline") else []
     terms = render_terms(*words, metrics=report.metrics.headline)
     return make_tag("header", top, lead) + figures + terms
 
 
 def list_final_scores(report: ReportData) -> list[tuple[str, float | None, float | None]]:
-    """Return (twin, without exchange, with exchange) of the leading metric on the test set."""
+    """Return (twin, local-only baseline, with exchange) of the leading metric on the test set."""
     return [
         (name, _get_baseline_score(report, name), twin["test"].get(report.metrics.leading.key))
         for name, twin in report.document["twins"].items()
@@ -181,7 +181,7 @@ def render_learning_curves(report: ReportData) -> str:
     if len(history.last_state.rows) <= charts.MAX_TWIN_CURVES:
         keys.append(("thin", "each twin"))
     if local_baseline:
-        keys.append(("other", "mean without exchange"))
+        keys.append(("other", "local-only baseline"))
     text = (
         "Each twin is scored with its own model. Numbers on top of the time axis are the incidents"
         " of the timeline below."
@@ -246,7 +246,7 @@ def render_incident_timeline(report: ReportData) -> str:
         else make_tag("p", "No twin or link failed, and none was scripted to.")
     )
     hint = render_legend(
-        ("fit", "local fit"),
+        ("training", "local training"),
         ("up", "present"),
         ("round", "end of a round"),
         ("down", "switched off"),
@@ -353,9 +353,7 @@ def _explain_twin_table(report: ReportData, has_best: bool) -> str:
         "▲ best and ▼ worst of a column" + ", attackers aside" * ("attackers" in report.document)
     ]
     if report.local_baseline:
-        words.append(
-            f"gain: how much better test {title} is than that of the same twin without exchange"
-        )
+        words.append(f"gain: how much better test {title} is than the twin's local-only baseline")
     if has_best:
         words.append(
             f"best model: validation and test {title} of the twin's best model on its own"
@@ -517,7 +515,7 @@ def _render_key_figures(report: ReportData, local_baseline: SummaryDict | None) 
             else ""
         )
         figures += [
-            ("without exchange", format_metric(local_baseline["mean"].get(lead.key)), ""),
+            ("local-only baseline", format_metric(local_baseline["mean"].get(lead.key)), ""),
             ("margin", format_difference(local_baseline["margin"][lead.key]), interval),
         ]
     rounds = document.get("stopped_after") or document["rounds"]
@@ -564,7 +562,7 @@ def build_curve_plots(
         report: data of the report
         name: title of both plots
         curves: twin -> points
-        baseline_curves: the same in the run without exchange
+        baseline_curves: the same in the local-only baseline
     """
     marks = (
         [(span.start, span.number, span.text) for span in report.incident_spans]
@@ -706,7 +704,7 @@ def render_legend(*items: tuple[str, str]) -> str:
 
 
 def _get_baseline_score(report: ReportData, twin: str) -> float | None:
-    """Return the leading metric of a twin on the test set in the run without exchange."""
+    """Return the leading metric of a twin on the test set in the local-only baseline."""
     row = report.local_baseline.last_state.rows.get(twin) if report.local_baseline else None
     value = row.metrics.get("test", {}).get(report.metrics.leading.key) if row else None
     return None if value is None else float(value)

@@ -11,23 +11,22 @@ from p2pftl.results.suspicion import ROUNDS_FOR_SUSPICION, SuspicionTracker, abb
 MAX_ROWS = 24
 
 
-def render_suspicion_section(ledger: SuspicionTracker) -> str:
+def render_suspicion_section(tracker: SuspicionTracker) -> str:
     """Render who was refused, by whom, when and why; "" if nobody was."""
     entries = sorted(
-        ledger.to_list(), key=lambda entry: (not entry["suspected"], -entry["messages"])
+        tracker.to_list(), key=lambda entry: (not entry["suspected"], -entry["messages"])
     )
     if not entries:
         return ""
     rule = (
         "A sender is suspected after one message that an honest twin never sends, or after the"
-        " screen"
-        f" refused its models of {ROUNDS_FOR_SUSPICION} rounds. Weights that are merely unlike"
-        " the majority's do not count: an honest twin with rare data sends such. An attacker that"
-        " stays"
-        " close to the others is not seen here, nor are messages that only came late or twice."
+        f" update filter refused its models of {ROUNDS_FOR_SUSPICION} rounds. Weights that are"
+        " merely unlike the majority's do not count: an honest twin with rare data sends such. An"
+        " attacker that stays close to the others is not seen here, nor are messages that only"
+        " came late or twice."
     )
-    suspects = abbreviate_names(ledger.suspects)
-    verdict = f"Suspected of lying: {suspects}." if suspects else "Nobody is suspected of lying."
+    suspects = abbreviate_names(tracker.suspects)
+    verdict = f"Suspected attackers: {suspects}." if suspects else "No attacker is suspected."
     rows = [
         [
             escape_text(text)
@@ -44,10 +43,10 @@ def render_suspicion_section(ledger: SuspicionTracker) -> str:
     more = len(entries) - MAX_ROWS
     return make_tag(
         "section",
-        make_tag("h2", "Who was refused"),
+        make_tag("h2", "Refused messages and suspected attackers"),
         make_tag("p", make_tag("strong", escape_text(verdict))),
         make_html_table(("sender", "why", ">messages", "refused by", "when"), rows, "refusals"),
         make_tag("p", f"{more:,} more rows are in summary.json.") if more > 0 else "",
         make_tag("p", rule, class_="hint"),
-        render_terms("update filter"),
+        render_terms("attacker", "update filter"),
     )

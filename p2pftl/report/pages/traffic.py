@@ -57,7 +57,7 @@ def list_bytes_sent(history: RunHistory) -> list[tuple[str, float, float]]:
 def build_score_by_bytes(report: ReportData) -> Plot | None:
     """Return the mean score of the twins against the bytes that all had sent by then, if any.
 
-    The run without exchange sends nothing, so its last score is drawn as a horizontal line.
+    The local-only baseline sends nothing, so its last score is drawn as a horizontal line.
     """
     history, local_baseline = report.history, report.local_baseline
     split = "test" if history.scores["test"] else "validation"
@@ -65,11 +65,11 @@ def build_score_by_bytes(report: ReportData) -> Plot | None:
     if not bands or not history.bytes_over_time:
         return None
     last_baseline = aggregate_by_time(local_baseline.scores[split])[-1:] if local_baseline else []
-    control_bands = [
+    baseline_bands = [
         replace(band, x=x) for band in last_baseline for x in (bands[0].x, bands[-1].x)
     ]
     title = f"Mean {split} {report.metrics.leading.title} against bytes sent"
-    return Plot(title, "MB sent by all together", bands, control_bands=control_bands)
+    return Plot(title, "MB sent by all together", bands, baseline_bands=baseline_bands)
 
 
 def _render_message_facts(report: ReportData) -> str:
@@ -89,7 +89,7 @@ def _render_message_facts(report: ReportData) -> str:
     if (
         "secure_aggregation" in facts
     ):  # most messages are questions without values, and would flatter the mean
-        rows[-1] = ("a message with masked values", format_bytes(message))
+        rows[-1] = ("a message with padded values", format_bytes(message))
     if header and message:
         rows.append(
             (

@@ -146,7 +146,7 @@ def _render_device_figures(subject: TwinReport) -> str:
         else f"{scanner.images_arrived:,} arrived, {scanner.images_left_out:,} left out"
     )
     adaptations = (
-        f"adapted alone in {format_count(len(device.adaptations), 'round')}"
+        f"adapted locally in {format_count(len(device.adaptations), 'round')}"
         if device.adaptations
         else ""
     )

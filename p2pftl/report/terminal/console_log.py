@@ -211,9 +211,9 @@ def describe_run_start(run_state: RunState) -> str:
         + (f" on {kind}" if kind else ""),
         format_count(plan.rounds, "round"),
         *(["with a cloud"] if run_state.cloud is not None else []),
-        *(["with masks"] if "secure_aggregation" in plan.facts else []),
+        *(["with secure aggregation"] if "secure_aggregation" in plan.facts else []),
         *(["with DP-SGD"] if "dp_sgd" in plan.facts else []),
-        *(["without exchange"] if plan.facts.get("exchange") is False else []),
+        *(["local-only baseline"] if plan.facts.get("exchange") is False else []),
         f"seed {plan.seed}",
         *(["synthetic data"] if plan.synthetic else []),
     ]

@@ -35,7 +35,7 @@ SPINNER_FRAMES = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"
 MAX_TICKER_NOTES = 5
 REFRESH_PER_SECOND = 4
 STATE_STYLES = {
-    "fitting": ("●", "cyan"),
+    "training": ("●", "cyan"),
     "waiting": ("○", "dim"),
     "merged": ("◆", "blue"),
     "done": ("✔", "green"),
@@ -178,7 +178,7 @@ class LiveDisplay:
             words = [
                 format_count(len(run_state.rows), "twin") + (f", {kind}" if kind else ""),
                 f"seed {plan.seed}",
-                *(["no exchange"] if plan.facts.get("exchange") is False else []),
+                *(["local-only baseline"] if plan.facts.get("exchange") is False else []),
                 *(["secure_aggregation"] if "secure_aggregation" in plan.facts else []),
                 *([f"epsilon {run_state.epsilon:.3g}"] if "dp_sgd" in plan.facts else []),
             ]

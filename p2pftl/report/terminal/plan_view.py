@@ -34,7 +34,7 @@ def print_plan(
         plan: the plan
         console: where to print, standard output if None
         packing: how the twins would be packed into Ray actors on this machine
-        security: how messages are signed, encrypted and screened
+        security: how messages are signed, encrypted and filtered
     """
     screen = console or TerminalConsole()
     facts = plan.facts
@@ -54,7 +54,9 @@ def print_plan(
         screen.print(Text("note ", "yellow").append(note, "default"))
     warnings = list(facts.get("robustness", {}).get("warnings", ()))
     if facts.get("secure_aggregation", {}).get("exposed"):
-        warnings.append("masks do not hide every twin on this graph: see the rank audit above")
+        warnings.append(
+            "secure aggregation does not hide every twin here: see the rank audit above"
+        )
     for warning in (*warnings, *list_noise_warnings(facts)):
         screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
 

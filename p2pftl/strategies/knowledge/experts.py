@@ -27,13 +27,13 @@ class Experts:
     """dFLMoE: share only heads, and predict with a mixture of them as experts.
 
     y = sum_j g_j(x) h_j(f(x)): f is the twin's own body, h_0 its own last layer, h_j the newest one
-    of neighbour j, and g a softmax over the experts. After each fit of its own model the twin
+    of neighbour j, and g a softmax over the experts. After each training of its own model the twin
     trains the gate g on its own images, by Adam. The paper also learns maps between the embeddings
     of unlike bodies; here all bodies start the same, and there are none. Needs
     `aggregator: keep_own`.
 
     Attributes:
-        neighbours: number of neighbours whose heads a twin keeps: the first ones that it hears
+        neighbours: number of neighbours whose heads a twin keeps: the first ones that it receives
         steps: steps of the gate in each round, each on all training images
         lr: learning rate of the gate
         gate: attention: cross-attention as in the paper, with a linear map of f(x) as query and the

@@ -1,8 +1,8 @@
 """Knowledge transfer: mutual learning, distillation, prototypes and closed-form heads.
 
 An aggregator merges the received models at the end of a round; a knowledge
-policy learns from them in the fit of the next round. They can be combined (merge and distil), or a
-twin only distils (`aggregator: keep_own`).
+policy learns from them in the local training of the next round. They can be combined (merge and
+distil), or a twin only distils (`aggregator: keep_own`).
 
 Some policies (`ParameterExtension`) share parameters that are not part of the model: these follow
 the model's in a twin's vector.
@@ -61,7 +61,8 @@ class Mutual:
 
     Attributes:
         kl_weight: weight of the KL terms beside the cross-entropy
-        keep: which of the two becomes the twin's model after the fit; in the paper the received one
+        keep: which of the two becomes the twin's model after training; in the paper the received
+            one
     """
 
     kl_weight: Annotated[float, Interval(ge=0, le=100)] = 1.0
@@ -275,8 +276,8 @@ class Prototypes:
     the neighbourhood weighted by W_ij and image counts; with `mixing: uniform` all images count
     alike. Added to the loss: weight times the mean squared error between embedding and C^c, 0 for a
     class without a prototype. The embedding is the input of the last layer. A twin computes its own
-    sums after each fit, from its training images without augmentation. A twin without images, or
-    whose fit diverged, passes on what it received.
+    sums after each local training, from its training images without augmentation. A twin without
+    images, or whose training diverged, passes on what it received.
 
     Attributes:
         weight: weight of the distance to the prototypes beside the cross-entropy
@@ -365,7 +366,7 @@ class LdaHead(StatisticsHead):
     So no twin's head prefers the classes that it has many images of. Beside its model a twin sends
     the sum of its embeddings and the number of its images per class, and the sum of their outer
     products over all classes. These add up over twins, so after a few merges a twin has nearly the
-    linear discriminant of all twins' images (see learning/distillation/class_statistics.py). The
+    LDA classifier of all twins' images (see learning/distillation/class_statistics.py). The
     twin is scored with this head; it is trained with an ordinary one, by gradient, so that the
     embeddings improve. After Fed3R (Fani et al. 2024: ridge regression on fixed features) and
     FedCGS (Guan et al. 2025: class statistics, once); new here: in every round, without a server.
@@ -374,8 +375,8 @@ class LdaHead(StatisticsHead):
         shrink: shrinkage of the covariance; 1 replaces it by what it is shrunk towards
         towards: what the covariance is shrunk towards: `identity`, a multiple of the identity, or
             `diagonal`, its own diagonal
-        renew: fraction of the merged statistics that a twin replaces by its own after each fit; a
-            smaller value reaches more distant twins and forgets more slowly
+        renew: fraction of the merged statistics that a twin replaces by its own after each local
+            training; a smaller value reaches more distant twins and forgets more slowly
         min_images_per_class: classes with fewer images at a twin are left out of what it sends
         mirror: whether to count each image a second time, mirrored left to right
     """
@@ -415,7 +416,7 @@ class Fed3R(StatisticsHead):
     per class. From then on this head is trained and shared as the transfer policy says.
 
     Attributes:
-        solver: `ridge`: ridge regression of the classes; `lda`: the linear discriminant
+        solver: `ridge`: ridge regression of the classes; `lda`: linear discriminant analysis
         penalty: ridge penalty relative to the mean square of the embeddings, or the shrinkage of
             the covariance
         rounds: number of rounds in which only statistics are shared; 1 is enough with a cloud or on

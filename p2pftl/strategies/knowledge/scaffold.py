@@ -26,9 +26,9 @@ OWN_PREFIX, MEAN_PREFIX = f"{CONTROL_PREFIX}own.", f"{CONTROL_PREFIX}mean."
 class Scaffold:
     """SCAFFOLD: correct client drift in each local step with control variates.
 
-    Steps go along g_i - c_i + c, where c_i is the mean gradient of the twin's last fit and c the
-    mean of all c_i. After K steps from x to y: c_i <- c_i - c + (x - y) / (K lr) (option II; with
-    momentum, K counts how far a constant gradient would have moved the model). Twins send c_i
+    Steps go along g_i - c_i + c, where c_i is the mean gradient of the twin's last training and c
+    the mean of all c_i. After K steps from x to y: c_i <- c_i - c + (x - y) / (K lr) (option II;
+    with momentum, K counts how far a constant gradient would have moved the model). Twins send c_i
     beside their model, so messages are twice as large. With a cloud c is the mean over the twins
     that uploaded, without one that over the neighbourhood.
     """

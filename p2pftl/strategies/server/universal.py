@@ -35,7 +35,7 @@ _HIDDEN: Mapping[str, Any] = {"key": False}
 
 
 def make_default_phantoms() -> DataSource:
-    """Return phantoms with every kind of lesion; no patient is involved."""
+    """Return synthetic CT with every kind of lesion; no patient is involved."""
     return SyntheticCT(task="lesion_type", patients=32)
 
 
@@ -55,7 +55,7 @@ class UniversalFusion:
         masked: weight of an additional masked-image loss; 0: none
         unit: as `unit` of the task `masked`, for that loss
         ratio: as `ratio` of the task `masked`, for that loss
-        images: data source for the distillation; its labels are not used; phantoms by default
+        images: data source for the distillation; its labels are not used; synthetic CT by default
     """
 
     mode: Literal["average", "distil"] = "distil"
@@ -81,7 +81,7 @@ class UniversalFusion:
         twin_places: Collection[ImageLocation],
         progress: Callable[[int, int], None],
     ) -> Coordinator:
-        """Return the policy with its images listed; phantoms are drawn now.
+        """Return the policy with its images listed; synthetic ones are drawn now.
 
         Raises:
             DataError: E306 if a twin has one of the images too
@@ -108,7 +108,7 @@ class UniversalFusion:
                 codes.PATIENT_IDENTITY,
                 f"{common} of the cloud's images belong to a twin",
                 where="cloud.images",
-                fix="use other images, or leave `images` out to use phantoms",
+                fix="use other images, or leave `images` out to use synthetic CT",
             )
         return replace(prepared, samples=samples)
 

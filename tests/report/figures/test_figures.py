@@ -98,7 +98,7 @@ def test_the_curve_of_each_metric_has_the_numbers_of_the_events(figures, tmp_pat
     }
     assert {key: rows[key] for key in rows if "ct-" in key[0]} == pytest.approx(collect())
     alone = [value for (_, number), value in collect(exchange=False).items() if number == 12]
-    assert rows["mean without exchange", 12] == pytest.approx(sum(alone) / len(alone))
+    assert rows["local-only baseline", 12] == pytest.approx(sum(alone) / len(alone))
     drawn = {line.get_label(): line for line in figures[metric].draw().axes[0].lines}
     assert drawn["mean of the twins"].get_xydata()[-1] == pytest.approx([12, rows["mean", 12]])
 

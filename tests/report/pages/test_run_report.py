@@ -117,7 +117,7 @@ def test_the_report_tells_the_whole_run_in_one_small_file(tmp_path):
     assert len(text) < 400_000
     for words in (
         "Eight twins of CT scanners",
-        "without any exchange",
+        "local-only baseline",
         "95 % interval",
         "The cloud is down",
         "incarnation 2",
@@ -140,7 +140,7 @@ def test_the_traffic_section_says_what_a_message_holds_and_what_accuracy_the_byt
         write_report(save(tmp_path / "run")).partition("<h2>Traffic</h2>")[2].partition("<h2>")[0]
     )
     assert "Mean test accuracy against bytes sent" in text
-    assert "no exchange" in text
+    assert "local-only" in text
     assert "<td>half</td>" in text
     assert f"{4 * 47_936 / 1000:.0f} kB" in text
     assert f"{100 * 400 / (MESSAGE - 400):.2f} % of the payload" in text
@@ -159,7 +159,7 @@ def test_synthetic_is_said_where_data_are_synthetic_and_nowhere_else(tmp_path):
         .replace("synthetic</td>", "")
         .replace("data synthetic", "")
     )
-    assert "synthetic" not in real.split("</style>")[1].replace("thorax CT phantoms", "")
+    assert "synthetic" not in real.split("</style>")[1]
 
 
 def test_the_digest_is_worked_out_when_the_summary_is_missing(tmp_path):

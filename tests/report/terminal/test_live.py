@@ -24,7 +24,7 @@ def terminal(width=120, height=40, **options):
 
 
 def screen(live, width, height):
-    """The lines of one frame, as a terminal of that size would hold them."""
+    """The lines of one screen, as a terminal of that size would hold them."""
     console = terminal(width, height, color_system=None)
     console.print(live.draw(width, height))
     return console.file.getvalue().rstrip("\n").split("\n")
@@ -54,7 +54,7 @@ def test_one_row_per_twin_says_all_that_is_known_of_it():
     lines = screen(fed(99.0), 120, 40)
     row = next(line for line in lines if line.startswith(" ct-01"))
     assert re.search(
-        r"SIEMENS bone 1x +● fitting +8/12 +0\.618 +0\.792 [▁▂▃▄▅▆▇█]+ +ct-02 08 +868 kB +0\.20 s",
+        r"SIEMENS bone 1x +● training +8/12 +0\.618 +0\.792 [▁▂▃▄▅▆▇█]+ +ct-02 08 +868 kB +0\.20 s",
         row,
     )
     assert any("▼ down" in line and "PHILIPS" in line for line in lines)
