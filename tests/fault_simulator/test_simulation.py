@@ -96,10 +96,10 @@ BREAKAGES = {
 
 @pytest.mark.parametrize("breakage", BREAKAGES)
 def test_a_broken_part_is_found(breakage: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    owner, name, broken, envelope = BREAKAGES[breakage]
+    owner, name, broken, pattern = BREAKAGES[breakage]
     monkeypatch.setattr(owner, name, broken)
     found = next(failure for seed in range(25, 225) if (failure := check_seed(seed)))
-    assert re.search(envelope, found.problem)
+    assert re.search(pattern, found.problem)
 
 
 def test_a_seed_alone_shows_its_scenario(

@@ -71,7 +71,7 @@ def merged(**weights: float) -> events.Event:
 
 def test_an_unscripted_suspect_puts_the_result_in_doubt() -> None:
     history = [filtered(0), filtered(1, by="b"), filtered(2)]
-    assert check(history) == ["x is suspected of lying: a, b refused 3 messages, because: huge"]
+    assert check(history) == ["x is a suspected attacker: a, b refused 3 messages, because: huge"]
     assert "because: false (E420)" in check([refused("E420")])[0]
     assert check([*history, refused("E420")], SCRIPT) == []
 
@@ -179,11 +179,11 @@ def test_the_default_names_the_attackers_and_the_others_learn(
     assert run.summary["status"] == "done"
     assert run.summary["mean"]["accuracy"] > 0.4
     page = (run.path / "report.html").read_text()
-    assert "Suspected of lying: ct-01, ct-02, ct-03." in page
+    assert "Suspected attackers: ct-01, ct-02, ct-03." in page
     filtered = sum(entry["messages"] for entry in run.summary["refusals"])
     assert run.summary["messages"]["refused"] == filtered
     assert f"0 lost, {filtered} refused<" in page
-    assert "<td>screen: weights " in page
+    assert "<td>update filter: weights " in page
 
 
 def test_without_the_screen_all_are_ruined_and_the_run_says_so(tmp_path: Path) -> None:

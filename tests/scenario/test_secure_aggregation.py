@@ -89,15 +89,15 @@ def test_a_run_that_gives_up_nearly_all_sums_is_degraded() -> None:
     for _ in range(9):
         assert not check.reasons
         check(SecureSumAborted(t=0, round=0, reason="unequal weights", silent=()))
-    assert check.reasons[0].startswith("9 of 10 sums given up (9 unequal weights)")
+    assert check.reasons[0].startswith("9 of 10 sums aborted (9 unequal weights)")
 
 
 def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(tmp_path: Path) -> None:
     leave = [{"kind": "leave", "twin": "ct-04", "at": 0.6}]
     ran = here(write_scenario(tmp_path, MASKED, incidents=leave), out=tmp_path / "run")
     assert ran.code == 0
-    assert "masks 3 of 7 sums given up (3 too few neighbours)" in ran.out
-    assert "3 of 7 sums given up" in ran.page
+    assert "masks 3 of 7 sums aborted (3 too few neighbours)" in ran.out
+    assert "3 of 7 sums aborted" in ran.page
     assert "no twin can work out" in ran.page.partition("</header>")[0]
     assert ran.summary["secure_aggregation"]["aborted_by_twin"] == {
         "ct-01": 1,

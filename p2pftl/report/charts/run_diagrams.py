@@ -324,7 +324,7 @@ def _draw_incident_numbers(
 def _draw_timeline_row(
     history: RunHistory, name: str, spans: Sequence[IncidentSpan], x: Scale, y: float, height: float
 ) -> str:
-    """Draw the presence, the local training, the ends of rounds and the incidents of a participant."""
+    """Draw the presence, local training, ends of rounds and incidents of a participant."""
     row = history.last_state.rows.get(name)
     start, end = get_presence(history, name)
     state = row.state if row else "cloud"

@@ -41,7 +41,7 @@ class RobustCloud:
             )
 
     def discount_attackers(self, refused: int) -> RobustCloud:
-        """Return the coordinator for the uploads that remain after the update filter refused some."""
+        """Return the coordinator for the uploads that passed the update filter."""
         return RobustCloud(discount_refused(self.rule, refused))
 
     def aggregate(

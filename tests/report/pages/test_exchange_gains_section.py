@@ -73,23 +73,23 @@ def summarize_outcome(outcome: Outcome) -> dict[str, Any]:
 
 
 def test_the_totals_are_the_sums_of_the_edges_and_of_what_was_told(gated: Outcome) -> None:
-    ledger = summarize_outcome(gated)["exchange_gains"]
+    gains = summarize_outcome(gated)["exchange_gains"]
     entries = [entry for event in gated.of(facts.ExchangeMeasured) for entry in event.decisions]
-    edges = [edge for by_sender in ledger["edges"].values() for edge in by_sender.values()]
+    edges = [edge for by_sender in gains["edges"].values() for edge in by_sender.values()]
     for key in ("offered", "accepted", "refused", "measured", "negative", "messages", "bytes"):
-        assert ledger[key] == sum(edge[key] for edge in edges)
-    assert ledger["offered"] == ledger["accepted"] + ledger["refused"] == len(entries)
-    assert ledger["negative"] == sum(entry["gain"] < 0 for entry in entries) == ledger["refused"]
-    assert ledger["mean_gain"] == pytest.approx(np.mean([entry["gain"] for entry in entries]))
-    assert ledger["merges"] == len(gated.of(facts.ExchangeMeasured))
-    assert ledger["worse"] == sum(
+        assert gains[key] == sum(edge[key] for edge in edges)
+    assert gains["offered"] == gains["accepted"] + gains["refused"] == len(entries)
+    assert gains["negative"] == sum(entry["gain"] < 0 for entry in entries) == gains["refused"]
+    assert gains["mean_gain"] == pytest.approx(np.mean([entry["gain"] for entry in entries]))
+    assert gains["merges"] == len(gated.of(facts.ExchangeMeasured))
+    assert gains["worse"] == sum(
         (compute_merge_gain(event, CLASSIFICATION_METRICS["loss"]) or 0.0) < 0
         for event in gated.of(facts.ExchangeMeasured)
     )
-    heard = [event for event in gated.of(facts.MessageReceived) if event.twin != "cloud"]
-    assert ledger["messages"] == len(heard) == ledger["offered"], "nothing was lost or late here"
-    assert ledger["bytes"] == sum(event.bytes for event in heard)
-    assert json.dumps(ledger)
+    received = [event for event in gated.of(facts.MessageReceived) if event.twin != "cloud"]
+    assert gains["messages"] == len(received) == gains["offered"], "nothing was lost or late here"
+    assert gains["bytes"] == sum(event.bytes for event in received)
+    assert json.dumps(gains)
 
 
 def test_without_a_gate_there_is_no_ledger_and_no_section(tmp_path: Path) -> None:
@@ -109,15 +109,13 @@ def section(outcome: Outcome, folder: Path) -> str:
 def test_the_report_shows_who_gained_by_whom_and_names_the_worst(
     gated: Outcome, tmp_path: Path
 ) -> None:
-    ledger = summarize_outcome(gated)["exchange_gains"]
+    gains = summarize_outcome(gated)["exchange_gains"]
     text = (
         section(gated, tmp_path)
-        .partition("<h2>What the exchanges gained</h2>")[2]
+        .partition("<h2>Exchange gains and negative transfer</h2>")[2]
         .partition("<section>")[0]
     )
-    assert (
-        f"{ledger['offered']} updates offered, {ledger['refused']} of {ledger['offered']} (" in text
-    )
+    assert f"{gains['offered']} updates offered, {gains['refused']} of {gains['offered']} (" in text
     assert "mean gain by receiver and sender" in text
     assert_every_chart_is_a_figure(text, list_figures(tmp_path))
     assert "Gain of whole merges in cross-entropy" in text
@@ -127,7 +125,7 @@ def test_the_report_shows_who_gained_by_whom_and_names_the_worst(
     assert "bar-lost" in text
     worst = min(
         (edge["mean_gain"], twin, sender)
-        for twin, row in ledger["edges"].items()
+        for twin, row in gains["edges"].items()
         for sender, edge in row.items()
     )
     assert f"{worst[1]} lost most by {'the cloud' if worst[2] == 'cloud' else worst[2]}" in text
