@@ -73,7 +73,7 @@ def measure_round(seed: int, parameters: int) -> dict[str, float]:
         started = time.process_time()
         with TemporaryDirectory() as folder:
             outcome = play(
-                replace(run, terms=replace(run.terms, secure_aggregation=secure_aggregation)),
+                replace(run, settings=replace(run.settings, secure_aggregation=secure_aggregation)),
                 Path(folder),
             )
         sent = sum(event.bytes for event in outcome.of(MessageSent))

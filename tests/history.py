@@ -50,8 +50,8 @@ def _check_rounds(outcome: Outcome, saved_every: int) -> None:
 
 
 def _check_messages(outcome: Outcome, run: Toy) -> None:
-    """What was heard was sent, at most once, along an edge, across no cut, by somebody who was up
-    to somebody who was up.
+    """What was received was sent, at most once, along an edge, across no cut, by somebody who was
+    up to somebody who was up.
     """
     world, sent = run.world, Counter[tuple[str, str, int]]()
     union = world.topology.union_graph()
@@ -69,24 +69,24 @@ def _check_messages(outcome: Outcome, run: Toy) -> None:
         )
         assert world.next_up_time(event.twin, event.t) is None, "who is away hears nothing"
         sent[event.sender, event.twin, event.round] -= 1
-    assert min(sent.values(), default=0) >= 0, "a message is heard once"
+    assert min(sent.values(), default=0) >= 0, "a message is received once"
     for event in outcome.events:
         if isinstance(event, events.TrainingStarted | events.MessageSent | events.Merged):
             assert world.next_up_time(event.twin, event.t) is None, "who is away does nothing"
 
 
 def _check_merges(outcome: Outcome, run: Toy) -> None:
-    """Merged is a subset of heard.
+    """Merged is a subset of received.
 
     With undirected lockstep rounds an edge counts at both ends or at none, by Metropolis equally.
     """
-    heard: dict[str, set[str]] = defaultdict(set)
+    received: dict[str, set[str]] = defaultdict(set)
     edges: dict[tuple[str, str, int], float] = {}
     for event in outcome.events:
         if isinstance(event, events.MessageReceived):
-            heard[event.twin].add(event.sender)
+            received[event.twin].add(event.sender)
         if isinstance(event, events.Merged):
-            assert event.weights.keys() <= heard[event.twin]
+            assert event.weights.keys() <= received[event.twin]
             assert event.staleness >= 0
             edges.update(
                 {
@@ -99,8 +99,8 @@ def _check_merges(outcome: Outcome, run: Toy) -> None:
         assert turned.keys() == edges.keys()
         assert (
             turned == edges
-            or run.terms.aggregator != WeightedMean()
-            or run.terms.mixing != Metropolis()
+            or run.settings.aggregator != WeightedMean()
+            or run.settings.mixing != Metropolis()
         )
 
 
@@ -130,14 +130,14 @@ def _check_devices(outcome: Outcome) -> None:
 
 
 def _symmetric(run: Toy) -> bool:
-    terms = run.terms
+    settings = run.settings
     whole_lives = not any(incident.kind in ("crash", "leave") for incident in run.world.incidents)
     directed = (
-        terms.partners.directed
+        settings.partners.directed
         or run.world.topology.directed
-        or terms.aggregator.requires_every_update
+        or settings.aggregator.requires_every_update
     )
-    rejects = terms.gate is not None and terms.gate.can_reject
+    rejects = settings.gate is not None and settings.gate.can_reject
     undisturbed = whole_lives and not rejects
-    waits = terms.pace.lockstep and not terms.pace.catch_up
-    return waits and not directed and terms.cloud is None and undisturbed
+    waits = settings.pace.lockstep and not settings.pace.catch_up
+    return waits and not directed and settings.cloud is None and undisturbed

@@ -97,7 +97,7 @@ def test_escaping_twice_changes_nothing_more() -> None:
 def test_nothing_is_printed_in_another_way() -> None:
     """Only fixed texts may be given to `print`, and only one module may make consoles."""
     for path in PACKAGE.rglob("*.py"):
-        if path.name in ("terminal_text.py", "terminal_console.py"):
+        if path.name in ("terminal_text.py",):
             continue
         for call in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(call, ast.Call):

@@ -203,7 +203,7 @@ class Judged(Pull):
 
 @dataclass(frozen=True)
 class Mortal(Pull):
-    """The first twin's process is killed whenever it fits a round after the first two."""
+    """The first twin's process is killed whenever it trains a round after the first two."""
 
     def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
@@ -241,7 +241,7 @@ class Grey:
 
 @dataclass(frozen=True)
 class Ward:
-    """Makes a twin's mirror: a device that knew 25 days before the run, one day per virtual
+    """Makes a twin's device link: a device that knew 25 days before the run, one day per virtual
     `day_s`, and ten patients' studies.
 
     Attributes:
@@ -291,29 +291,29 @@ class Ward:
 
 @dataclass(frozen=True)
 class Toy:
-    """A recruit for swarms: builds twins (and a cloud) over the toy task; picklable."""
+    """Picklable participant factory: builds twins (and a cloud) over the toy task."""
 
-    terms: ProtocolSettings
+    settings: ProtocolSettings
     world: World
     rate: float = 0.0
     speeds: Mapping[str, float] = field(default_factory=dict)
     task: Callable[..., Any] = Pull
-    mirror: Callable[[str], Any] | None = None
+    device_link: Callable[[str], Any] | None = None
     coordinator: Coordinator = field(default_factory=FedAvg)
     keys: KeyStore = field(default_factory=lambda: KeyStore(KeyRing({})))
 
     def __post_init__(self) -> None:
         if not self.keys.ring.public.keys() >= {*self.names}:
-            object.__setattr__(self, "keys", KeyStore.generate((*self.terms.everyone, CLOUD)))
+            object.__setattr__(self, "keys", KeyStore.generate((*self.settings.everyone, CLOUD)))
 
     def __call__(self, name: str) -> Participant:
         from p2pftl.protocol.secure_twin import SecureTwin
         from p2pftl.protocol.twin import Twin
 
         if name == CLOUD:
-            task = self.task(self.terms.everyone[0], self.terms.seed, self.rate)
+            task = self.task(self.settings.everyone[0], self.settings.seed, self.rate)
             keys = self.keys.get_keys(CLOUD)
-            return Cloud(self.coordinator, self.terms, self.world, keys, task.layout, task)
+            return Cloud(self.coordinator, self.settings, self.world, keys, task.layout, task)
         about = {
             "train": 10,
             "validation": 0,
@@ -322,22 +322,22 @@ class Toy:
             "labels": (),
             "scanner": {},
         }
-        task = self.task(name, self.terms.seed, self.rate)
-        mirror = self.mirror(name) if self.mirror else None
-        return (SecureTwin if self.terms.secure_aggregation else Twin)(
+        task = self.task(name, self.settings.seed, self.rate)
+        device_link = self.device_link(name) if self.device_link else None
+        return (SecureTwin if self.settings.secure_aggregation else Twin)(
             name,
             task,
-            self.terms,
+            self.settings,
             self.world,
             self.keys.get_keys(name),
-            device_link=mirror,
+            device_link=device_link,
             speed=self.speeds.get(name, 1.0),
             description=about,
         )
 
     @property
     def names(self) -> tuple[str, ...]:
-        return (*self.terms.everyone, CLOUD) if self.terms.cloud else self.terms.everyone
+        return (*self.settings.everyone, CLOUD) if self.settings.cloud else self.settings.everyone
 
 
 def toy(
@@ -351,7 +351,7 @@ def toy(
     speeds: Mapping[str, float] | None = None,
     seed: int = 1,
     task: Callable[..., Any] = Pull,
-    mirror: Callable[[str], Any] | None = None,
+    device_link: Callable[[str], Any] | None = None,
     **policies: Any,
 ) -> Toy:
     """A toy run: ring of eight, synchronous plain averaging unless told otherwise."""
@@ -363,7 +363,7 @@ def toy(
         "pace": Synchronous(),
         "partners": AllNeighbours(),
     }
-    terms = ProtocolSettings(
+    settings = ProtocolSettings(
         run="toy",
         seed=seed,
         rounds=rounds,
@@ -373,7 +373,7 @@ def toy(
         **(chosen | policies),
     )
     world = World(topology, link or Link(), tuple(incidents), seed=seed)
-    return Toy(terms, world, rate, dict(speeds or {}), task, mirror)
+    return Toy(settings, world, rate, dict(speeds or {}), task, device_link)
 
 
 def storm(**policies: Any) -> Toy:

@@ -36,7 +36,7 @@ class AttackedToy(Toy):
         if name not in list_attackers(self.attacks):
             return twin
         options = {"speed": twin.speed, "description": twin.description, "attacks": self.attacks}
-        arguments = name, twin.task, self.terms, self.world, self.keys.get_keys(name)
+        arguments = name, twin.task, self.settings, self.world, self.keys.get_keys(name)
         return AttackerTwin(*arguments, **options, train=range(10), classes=2)
 
 
@@ -62,7 +62,7 @@ def overhear(run: Toy, folder: Path, receiver: str) -> list[np.ndarray]:
     return [np.frombuffer(message.payload, np.float32) for message in messages]
 
 
-def test_a_rushing_attacker_lies_about_this_rounds_models_to_twins_and_cloud(
+def test_a_rushing_attacker_forges_from_this_rounds_models_to_twins_and_cloud(
     tmp_path: Path,
 ) -> None:
     models = np.array([Pull(name).initial_parameters() for name in (ATTACKER, *HONEST)])
@@ -76,12 +76,12 @@ def test_a_rushing_attacker_lies_about_this_rounds_models_to_twins_and_cloud(
         assert sent == pytest.approx(np.where(is_weight, expected, models[0]), abs=1e-5)
 
 
-def test_a_attacker_lies_only_in_rounds_that_start_in_its_time(tmp_path: Path) -> None:
+def test_an_attacker_attacks_only_in_rounds_that_start_in_its_time(tmp_path: Path) -> None:
     run = make_run(SignFlip(1e6), 0.1, 1.0, rounds=4, aggregator=NearestNeighbourAveraging())
     outcome = play(run, tmp_path / "first")
     starts = [event.t for event in outcome.of(events.TrainingStarted) if event.twin == ATTACKER]
-    lies = [abs(sent).max() > 1e3 for sent in overhear(run, tmp_path / "second", "ct-02")]
-    assert lies == [0.1 <= t < 1.0 for t in starts] == [False, True, False, False]
+    attacked = [abs(sent).max() > 1e3 for sent in overhear(run, tmp_path / "second", "ct-02")]
+    assert attacked == [0.1 <= t < 1.0 for t in starts] == [False, True, False, False]
     assert all(abs(vector).max() < 10 for vector in outcome.vectors.values())  # its own too
 
 

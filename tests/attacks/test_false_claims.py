@@ -74,11 +74,11 @@ def test_a_twin_may_have_as_many_samples_as_the_studies_that_it_keeps() -> None:
     assert not federation.settings.can_have_samples(ATTACKER, most + 1)
 
 
-def test_an_upload_does_not_escape_the_screen_by_leaving_an_element_out() -> None:
+def test_an_upload_does_not_escape_the_update_filter_by_leaving_an_element_out() -> None:
     uploads = dict.fromkeys(HONEST, Upload(OWN, ALL, 1))
     for factor, refused in ((-9, {ATTACKER: OPPOSED}), (1, {})):
         uploads[ATTACKER] = Upload(factor * OWN[1:], ((1, LAYOUT.size),), 1)
-        assert filter_uploads(uploads, toy().terms, LAYOUT, None, False) == refused
+        assert filter_uploads(uploads, toy().settings, LAYOUT, None, False) == refused
 
 
 @pytest.mark.parametrize(("claim", "rule"), [("age", AgeWeighted()), ("mass", PushSum())])

@@ -95,12 +95,12 @@ def test_mistakes_are_named(settings: list[str], message: str) -> None:
         ),
     ],
 )
-def test_the_plan_warns_of_more_than_a_rule_stands(settings: list[str], warning: str) -> None:
+def test_the_plan_warns_of_more_than_a_rule_tolerates(settings: list[str], warning: str) -> None:
     (found,) = describe(*settings)["warnings"]
     assert warning in found
 
 
-def test_the_plan_is_quiet_where_the_rules_stand_the_attacks() -> None:
+def test_the_plan_is_quiet_where_the_rules_tolerate_the_attacks() -> None:
     stands = ["nna stands 2 attackers of 6 neighbours (every twin)"]
     assert describe() == {"stands": stands, "warnings": []}
     assert not describe("aggregator=median", "cloud=robust")["warnings"]
@@ -166,7 +166,7 @@ def test_a_comparison_counts_the_same_honest_twins_in_all_variants(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_robust_rule_stands_what_ruins_the_mean(tmp_path: Path) -> None:
+def test_a_robust_rule_tolerates_what_ruins_the_mean(tmp_path: Path) -> None:
     assert run(tmp_path / "nna", "update_filter=false").summary["mean"]["accuracy"] > 0.8
     plain = run(tmp_path / "mean", "update_filter=false", "aggregator=weighted_mean")
     assert plain.summary["mean"]["accuracy"] < 0.4

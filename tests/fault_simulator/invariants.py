@@ -66,9 +66,9 @@ def _find_missing_ends(outcome: Outcome, scenario: FaultScenario) -> Iterator[st
         if isinstance(event, events.Crashed):  # perhaps after its last round
             ends[event.twin].clear()
     rounds = min(
-        [scenario.toy.terms.rounds, *(one.rounds for one in outcome.of(events.StoppedEarly))]
+        [scenario.toy.settings.rounds, *(one.rounds for one in outcome.of(events.StoppedEarly))]
     )
-    for name in scenario.toy.terms.everyone:
+    for name in scenario.toy.settings.everyone:
         if len(ends[name]) != 1:
             yield f"{name} ends {len(ends[name])} times"
             continue
@@ -100,7 +100,7 @@ def _find_missing_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterator[
             completed[event.twin] = event.round
         if isinstance(event, events.RoundDone):
             skipped = event.round - completed[event.twin]
-            joined = scenario.toy.terms.pace.lockstep and event.round <= latest_sent
+            joined = scenario.toy.settings.pace.lockstep and event.round <= latest_sent
             if has_gap.get(event.twin):
                 yield f"{event.twin} goes on after a round that was not reported"
             if skipped < 0 or (skipped and not joined):
@@ -134,7 +134,7 @@ def _find_wrong_sizes(outcome: Outcome, scenario: FaultScenario) -> Iterator[str
 
 
 def _find_false_accusations(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
-    """Find messages that are refused as lies, although all participants are honest."""
+    """Find messages that are refused as attacks, although all participants are honest."""
     for event in outcome.of(events.MessageRefused):
         if event.code in DISHONEST_CODES:
             yield f"{event.twin} calls {event.sender} an attacker: {event.reason}"

@@ -27,7 +27,7 @@ class MergeLog:
         accepted: messages that its mailbox accepted
         unusable: accepted updates that came too late to be merged
         merged: number of completed rounds at the merge, by message
-        incarnations: latest incarnation of each sender that the twin has heard since it started
+        incarnations: latest incarnation of each sender that the twin has seen since it started
     """
 
     twin: Twin

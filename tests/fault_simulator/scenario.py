@@ -72,16 +72,16 @@ class FaultScenario:
     def conserves_mass(self) -> bool:
         """Whether the sum of all push-sum masses never changes: no process dies."""
         crashes = any(isinstance(one, Crash) for one in self.toy.world.incidents)
-        return self.toy.terms.aggregator == PushSum() and not crashes and not self.deaths
+        return self.toy.settings.aggregator == PushSum() and not crashes and not self.deaths
 
     @property
     def conserves_mean(self) -> bool:
         """Whether the sum of all models times their mass never changes, either."""
-        return self.conserves_mass and self.toy.rate == 0 and self.toy.terms.codec == Dense()
+        return self.conserves_mass and self.toy.rate == 0 and self.toy.settings.codec == Dense()
 
     def describe(self) -> str:
         """Return the scenario as text, one fact per line."""
-        settings, world = self.toy.terms, self.toy.world
+        settings, world = self.toy.settings, self.toy.world
         facts = {
             "topology": f"{world.topology.kind}, {len(settings.everyone)} twins",
             "rounds": settings.rounds,

@@ -85,7 +85,7 @@ class Simulation:
         self._check_mass()
         vectors = {
             name: self._swarm.vector(name)
-            for name in self.scenario.toy.terms.everyone
+            for name in self.scenario.toy.settings.everyone
             if not self._conductor.participants[name].lost
         }
         outcome = Outcome(self.events, vectors, self._conductor.degraded)
@@ -108,11 +108,11 @@ class Simulation:
             first_steps,
             incident_events(toy.world.timeline()),
             max_held=self._max_held_events,
-            pause_every=toy.terms.evaluate / 2 if self.scenario.stop else math.inf,
+            pause_every=toy.settings.evaluate / 2 if self.scenario.stop else math.inf,
             saved=checkpoint.contents if checkpoint else None,
         )
         if self.scenario.stop:
-            self._early_stopping = EarlyStopping(self.scenario.stop, toy.terms)
+            self._early_stopping = EarlyStopping(self.scenario.stop, toy.settings)
             for event in self.events:
                 self._early_stopping(event)
 

@@ -290,5 +290,5 @@ class SimulatedProcesses:
 
 
 def _fit_early(process: Process) -> None:
-    """Compute a fit that has begun while the process has nothing else to do."""
+    """Compute started training while the process has nothing else to do."""
     process.worker.train_locally(process.worker.next_started_training)

@@ -22,9 +22,9 @@ from tests.toys import Pull
 
 @dataclass(frozen=True)
 class GoalTask(Pull):
-    """Moves a twin's parameters towards its goal, with momentum; now and then a fit diverges.
+    """Moves a twin's parameters towards its goal, with momentum; now and then training diverges.
 
-    With rate 0 a fit changes nothing, so that only the exchange moves the parameters.
+    With rate 0 training changes nothing, so that only the exchange moves the parameters.
     """
 
     @cached_property

@@ -22,7 +22,7 @@ from tests.fault_simulator.simulate import check_seed
 FOUND = {
     337: "a twin that died in its last round continued in the past of the others",
     487: "a crash that was scripted for the time when its twin was dead came late",
-    510: "a message of a process that died before it reported it was heard too late",
+    510: "a message of a process that died before it reported it arrived too late",
     688: "what followed a scripted incident after the last round depended on the workers' order",
     1121: "a twin that died again at once continued before its last revival",
     1626: "the weights of a merge were above 1 if neighbours change between rounds",
@@ -33,7 +33,7 @@ FOUND = {
 
 
 @pytest.mark.parametrize("seed", FOUND)
-def test_what_a_seed_has_found_is_mended(seed: int) -> None:
+def test_what_a_seed_has_found_is_fixed(seed: int) -> None:
     assert check_seed(seed) is None, FOUND[seed]
 
 
@@ -81,7 +81,7 @@ BREAKAGES = {
         SeenMessages,
         "__contains__",
         lambda self, number: False,
-        "heard once|twice|a second update",
+        "received once|twice|a second update",
     ),
     "a cut is ignored": (World, "_find_link_failure", lambda *arguments: "", "across a"),
     "nobody waits for a message": (

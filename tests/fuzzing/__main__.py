@@ -33,11 +33,11 @@ def fuzz_messages(mode: Mode, messages: int, first: int = 0) -> tuple[Counter[st
 def main() -> int:
     parser = argparse.ArgumentParser(description="Send bad messages to twins and clouds.")
     parser.add_argument("--mutated", type=int, default=1_000_000, help="a quarter of them signed")
-    parser.add_argument("--lying", type=int, default=100_000, help="well-formed and signed")
+    parser.add_argument("--forged", type=int, default=100_000, help="well-formed and signed")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     options = parser.parse_args()
     counts: dict[Mode, int] = {
-        "lying": options.lying,
+        "forged": options.forged,
         "mutated": options.mutated // 4,
         "damaged": options.mutated - options.mutated // 4,
     }

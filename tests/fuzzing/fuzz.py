@@ -38,10 +38,10 @@ from tests.fault_simulator.task import GoalTask
 from tests.fuzzing.mutations import choose, damage_message, draw_lie, mutate_bytes
 from tests.toys import Toy, make_outcome
 
-Mode = Literal["damaged", "mutated", "lying"]
-"""damaged: bytes change on the link; mutated: before the attacker signs; lying: well-formed."""
+Mode = Literal["damaged", "mutated", "forged"]
+"""damaged: bytes change on the link; mutated: before the attacker signs; forged: well-formed."""
 
-MESSAGES_PER_SEND = {"damaged": 200, "mutated": 200, "lying": 8}
+MESSAGES_PER_SEND = {"damaged": 200, "mutated": 200, "forged": 8}
 NORM_LAYOUT = ParameterLayout(
     ("body.weight", "norm.running_var", "head.weight"),
     ((4, 3), (3,), (5,)),
@@ -56,7 +56,7 @@ OTHER_COORDINATORS = (
 
 @dataclass(frozen=True)
 class NormTask(GoalTask):
-    """Has running variances, which no fit makes negative."""
+    """Has running variances, which no training makes negative."""
 
     layout: ParameterLayout = NORM_LAYOUT
 
@@ -117,7 +117,7 @@ class FuzzedRun:
             message = self._sign_bad_message(
                 attacker, replace(header, seq=2**20 + self.sent), payload
             )
-            if self.toy.terms.encrypt:
+            if self.toy.settings.encrypt:
                 message = attacker.endpoint.signer.cipher.encrypt(message, envelope.receiver)
         return Envelope(
             envelope.sender, envelope.receiver, envelope.arrival_times[:1], -self.sent,
@@ -127,8 +127,8 @@ class FuzzedRun:
 
     def _sign_bad_message(self, attacker: Any, header: MessageHeader, payload: Payload) -> Message:
         generator, signer = self.generator, attacker.endpoint.signer
-        if self.mode == "lying":
-            header, payload = draw_lie(generator, header, payload, self.toy.terms, NORM_LAYOUT)
+        if self.mode == "forged":
+            header, payload = draw_lie(generator, header, payload, self.toy.settings, NORM_LAYOUT)
         head = pack_message_header(header, payload)
         witnesses = pack_proofs(signer.proofs.find_witnesses(self.attacker))
         if generator.random() < 0.1:
@@ -171,18 +171,18 @@ def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
 
 def _vary_toy(toy: Toy, generator: np.random.Generator) -> Toy:
     """Return the toy with variances, and now and then with what the simulator does not draw."""
-    settings = replace(toy.terms, encrypt=generator.random() < 0.3)
+    settings = replace(toy.settings, encrypt=generator.random() < 0.3)
     if generator.random() < 0.2:
         settings = replace(settings, mixing=Similarity())
     if isinstance(settings.pace, Synchronous) and generator.random() < 0.3:
         settings = replace(settings, pace=replace(settings.pace, witnesses=2))
     coordinator = choose(generator, (*OTHER_COORDINATORS, *5 * [toy.coordinator]))
-    return replace(toy, terms=settings, task=NormTask, coordinator=coordinator)
+    return replace(toy, settings=settings, task=NormTask, coordinator=coordinator)
 
 
 def _find_harm(told: list[events.Event], run: FuzzedRun) -> Iterator[str]:
     """Find honest twins that are accused, skip to a round that no honest one is in, or stop."""
-    settings, reached = run.toy.terms, -1
+    settings, reached = run.toy.settings, -1
     ends = {event.twin: event for event in told if isinstance(event, events.TwinDone)}
     for event in told:
         if event.twin == run.attacker:

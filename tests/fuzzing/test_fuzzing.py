@@ -15,10 +15,10 @@ from tests.fuzzing.fuzz import Mode
 @pytest.mark.parametrize(
     ("mode", "messages", "codes"),
     [
-        ("lying", 400, {"accepted", "E412", "E420", "E425"}),
+        ("forged", 400, {"accepted", "E412", "E420", "E425"}),
         ("mutated", 1000, {"E401", "E412"}),
         ("damaged", 1000, {"E411", "E419"}),
-        pytest.param("lying", 100_000, {"E421", "E422", "E423", "E424"}, marks=pytest.mark.slow),
+        pytest.param("forged", 100_000, {"E421", "E422", "E423", "E424"}, marks=pytest.mark.slow),
         pytest.param("mutated", 250_000, {"E402", "E403", "E404"}, marks=pytest.mark.slow),
         pytest.param("damaged", 750_000, {"E401", "E406"}, marks=pytest.mark.slow),
     ],
@@ -39,5 +39,5 @@ def test_the_fuzzer_finds_a_missing_defence(defence: str, monkeypatch: pytest.Mo
     else:
         monkeypatch.setitem(HEADER_INTEGER_RANGES, "incarnation", range(2**64))
         monkeypatch.setitem(HEADER_INTEGER_RANGES, "seq", range(2**64))
-    _, failed = fuzz_messages("damaged" if defence == "signatures" else "lying", 5000)
+    _, failed = fuzz_messages("damaged" if defence == "signatures" else "forged", 5000)
     assert failed

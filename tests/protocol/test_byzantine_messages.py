@@ -38,24 +38,24 @@ from tests.toys import Outcome, Toy, play, storm, toy
 
 ATTACKER, HONEST = "ct-04", ("ct-01", "ct-02", "ct-03")
 WITH_CLOUD = CloudSettings(1, 5.0, 2.0)
-Lie = Callable[[MessageHeader], dict[str, Any]]
+Forgery = Callable[[MessageHeader], dict[str, Any]]
 PlayWithAttacker = Callable[..., Outcome]
 
 
 @pytest.fixture
 def play_with_attacker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PlayWithAttacker:
-    """Plays a toy in which `lie` returns the false fields of each header, or "values"."""
+    """Plays a toy in which `forge` returns the false fields of each header, or "values"."""
     send = Endpoint.send
 
-    def act(run: Toy, lie: Lie, *attackers: str) -> Outcome:
-        def send_lie(self: Endpoint, header: MessageHeader, payload: Any, *more: Any) -> Any:
-            changes = lie(header) if self.name in (attackers or [ATTACKER]) else {}
+    def act(run: Toy, forge: Forgery, *attackers: str) -> Outcome:
+        def send_forge(self: Endpoint, header: MessageHeader, payload: Any, *more: Any) -> Any:
+            changes = forge(header) if self.name in (attackers or [ATTACKER]) else {}
             if "values" in changes:
                 payload = Dense().encode(np.full(NORM_LAYOUT.size, changes.pop("values")))
                 header = replace(header, sha256=hash_payload(payload))
             return send(self, header, payload, *more[:1], forged=replace(header, **changes))
 
-        monkeypatch.setattr(Endpoint, "send", send_lie)
+        monkeypatch.setattr(Endpoint, "send", send_forge)
         return play(run, tmp_path)
 
     return act
@@ -97,7 +97,7 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
         ("answer", {"kind": "update"}, "E421"),
     ],
 )
-def test_a_lie_is_refused_and_its_real_sender_named(
+def test_a_false_claim_is_refused_and_its_real_sender_named(
     play_with_attacker: PlayWithAttacker, kind: str, changes: dict[str, Any], code: str
 ) -> None:
     attacker = CLOUD if kind == "answer" else ATTACKER
@@ -108,8 +108,8 @@ def test_a_lie_is_refused_and_its_real_sender_named(
     )
     refusals = [one for one in outcome.of(events.MessageRefused) if one.code != "E409"]
     assert {(one.sender, one.code) for one in refusals} == {(attacker, code)}
-    heard = {one.twin for one in outcome.of(events.MessageReceived) if one.sender == attacker}
-    assert heard == {"update": {CLOUD}, "upload": set(HONEST), "answer": set()}[kind]
+    receivers = {one.twin for one in outcome.of(events.MessageReceived) if one.sender == attacker}
+    assert receivers == {"update": {CLOUD}, "upload": set(HONEST), "answer": set()}[kind]
     assert all(list_trainings(outcome, name) == [0, 1, 2] for name in HONEST)
 
 
@@ -126,7 +126,7 @@ def test_an_update_from_beyond_the_neighbours_is_refused() -> None:
     everywhere = four()
     sender = everywhere("ct-03")
     sender.begin(0.0)
-    sender.advance(1e9)  # a fit has begun
+    sender.advance(1e9)  # training has begun
     receiver = replace(everywhere, world=toy(Ring(twins=4).build(1)).world)("ct-01")
     receiver.post(sender.advance(1e9).envelopes[0])
     assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E422"]
@@ -152,17 +152,17 @@ def test_one_attacker_makes_nobody_skip_a_round(
 def test_as_many_attackers_as_witnesses_make_nobody_skip_a_round(
     play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, attackers: int
 ) -> None:
-    def list_honest_fits(witnesses: int, claim: int) -> list[list[int]]:
+    def list_honest_trainings(witnesses: int, claim: int) -> list[list[int]]:
         run = toy(topology.build(1), rounds=6, cloud=cloud, pace=Synchronous(witnesses=witnesses))
         outcome = play_with_attacker(
-            run, lambda _: {"round": claim}, *run.terms.everyone[-attackers:]
+            run, lambda _: {"round": claim}, *run.settings.everyone[-attackers:]
         )
         return [list_trainings(outcome, name) for name in HONEST]
 
     all_rounds = 3 * [list(range(6))]
-    assert list_honest_fits(attackers, claim=5) == all_rounds
-    assert list_honest_fits(attackers - 1, claim=5) != all_rounds
-    assert list_honest_fits(attackers - 1, claim=6) == all_rounds  # after the last round
+    assert list_honest_trainings(attackers, claim=5) == all_rounds
+    assert list_honest_trainings(attackers - 1, claim=5) != all_rounds
+    assert list_honest_trainings(attackers - 1, claim=6) == all_rounds  # after the last round
 
 
 def test_of_two_updates_for_one_round_neither_is_merged(
@@ -213,7 +213,7 @@ def test_honest_twins_that_fell_behind_still_catch_up(
     assert all(len(one.weights) == 2 for one in outcome.of(events.Merged) if one.round == 15)
 
 
-def test_keys_and_seals_change_no_result(tmp_path: Path) -> None:
+def test_keys_and_encryption_change_no_result(tmp_path: Path) -> None:
     assert play(storm(encrypt=True), tmp_path / "a").digest == play(storm(), tmp_path / "b").digest
 
 
@@ -250,7 +250,7 @@ def test_scores_that_overflow_are_unknown_and_end_no_run(loss: Any, tmp_path: Pa
     assert {value for one in outcome.of(events.Scored) for value in one.metrics.values()} == {None}
 
 
-def test_a_fit_of_the_cloud_that_diverges_does_not_end_the_run(tmp_path: Path) -> None:
+def test_training_in_the_cloud_that_diverges_does_not_end_the_run(tmp_path: Path) -> None:
     class Diverges(FedAvg):
         def aggregate(self, *arguments: Any, **options: Any) -> Any:
             raise TrainingDiverged("E340", "the fusion of encoders diverged")
@@ -264,5 +264,5 @@ def test_a_fit_of_the_cloud_that_diverges_does_not_end_the_run(tmp_path: Path) -
 def test_class_statistics_of_no_real_images_leave_the_head_as_it_is(counts: Any) -> None:
     layout = ParameterLayout(("w", "b"), ((2, 2), (2,)), ("weight", "weight"), (0, 0))
     model, statistics = np.ones(6, np.float32), np.array([0] * 7 + [*counts], np.float32)
-    head = set_head_from_statistics(model, statistics, layout, 0.1, training=fit_ridge_regression)
+    head = set_head_from_statistics(model, statistics, layout, 0.1, solve=fit_ridge_regression)
     assert head is model

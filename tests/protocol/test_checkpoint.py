@@ -67,7 +67,7 @@ def test_the_origin_tells_other_starts_and_other_layouts(
     )
 
 
-def test_a_saved_state_keeps_the_memory_of_the_mirror_and_none_where_there_is_none() -> None:
+def test_a_saved_state_keeps_the_memory_of_the_device_link_and_none_where_there_is_none() -> None:
     kept = {
         "t": -math.inf,
         "told": ("active", 1.0, "pass"),
@@ -76,6 +76,8 @@ def test_a_saved_state_keeps_the_memory_of_the_mirror_and_none_where_there_is_no
         "head": "0f",
         "left": -1,
     }
-    for mirror in (kept, None):
-        state = TwinState(1, 0, "o", 0, (), EMPTY_VECTOR, (), 0.0, 1.0, {}, None, None, {}, mirror)
-        assert TwinState.from_bytes(state.to_bytes()).device_link == mirror
+    for device_link in (kept, None):
+        state = TwinState(
+            1, 0, "o", 0, (), EMPTY_VECTOR, (), 0.0, 1.0, {}, None, None, {}, device_link
+        )
+        assert TwinState.from_bytes(state.to_bytes()).device_link == device_link

@@ -177,7 +177,7 @@ def test_fedavg_is_the_mean_weighted_by_samples_over_those_that_sent_the_tensor(
 # ---------------------------------------------------------------------- in a run
 
 
-def test_a_quality_weighted_round_hears_a_doubtful_device_less_and_a_bad_one_not_at_all() -> None:
+def test_a_quality_weighted_round_weighs_a_doubtful_device_less_and_a_bad_one_not_at_all() -> None:
     layout = ParameterLayout(("w",), ((2,),), ("weight",), (0,))
     qualities = {"a": 1.0, "b": 0.5, "c": 0.0}
     parts = {"a": (1.0, 0.0), "b": (0.0, 1.0), "c": (100.0, 100.0)}
@@ -194,25 +194,27 @@ def test_a_quality_weighted_round_hears_a_doubtful_device_less_and_a_bad_one_not
     assert mean("quality", dict.fromkeys("abc", 0.0)) == mean("samples", qualities)
 
 
-def test_a_round_of_fedavg_is_the_weighted_mean_of_the_local_fits(tmp_path: Path) -> None:
+def test_a_round_of_fedavg_is_the_weighted_mean_of_the_locally_trained_models(
+    tmp_path: Path,
+) -> None:
     run = cloudy(rounds=3, rate=0.3, task=Uneven)
-    tasks = {name: Uneven(name, 1, 0.3) for name in run.terms.everyone}
+    tasks = {name: Uneven(name, 1, 0.3) for name in run.settings.everyone}
     samples = np.array([task.samples for task in tasks.values()], float)
     models = {name: task.initial_parameters() for name, task in tasks.items()}
     for round in range(3):
-        fits = np.stack(
+        trained = np.stack(
             [
                 task.train_locally(models[name], round, None, None).vector
                 for name, task in tasks.items()
             ]
         )  # type: ignore[arg-type]
         models = dict.fromkeys(
-            tasks, (samples @ fits.astype(np.float64) / samples.sum()).astype(np.float32)
+            tasks, (samples @ trained.astype(np.float64) / samples.sum()).astype(np.float32)
         )
     outcome = play(run, tmp_path)
     assert all((outcome.vectors[name] == models[name]).all() for name in tasks)
     assert [(event.twins, event.samples) for event in outcome.of(events.CloudMerged)] == [
-        (run.terms.everyone, 100)
+        (run.settings.everyone, 100)
     ] * 3
     assert {tuple(event.weights.items()) for event in outcome.of(events.Merged)} == {
         ((CLOUD, 1.0),)
@@ -220,7 +222,7 @@ def test_a_round_of_fedavg_is_the_weighted_mean_of_the_local_fits(tmp_path: Path
     check_history(outcome, run)
 
 
-def test_what_the_cloud_hears_and_answers_is_whole_under_a_partial_codec(tmp_path: Path) -> None:
+def test_what_the_cloud_receives_and_answers_is_whole_under_a_partial_codec(tmp_path: Path) -> None:
     dense, partial = (
         play(cloudy(rounds=4, rate=0.3, codec=codec), tmp_path)
         for codec in (Dense(), TopK(share=0.2))
@@ -229,7 +231,7 @@ def test_what_the_cloud_hears_and_answers_is_whole_under_a_partial_codec(tmp_pat
     assert len(dense.of(events.CloudMerged)) == 4
 
 
-def test_one_twin_with_a_cloud_learns_what_it_learns_alone(tmp_path: Path) -> None:
+def test_one_twin_with_a_cloud_learns_what_it_learns_locally(tmp_path: Path) -> None:
     one = Ring(twins=1).build(1)
     with_cloud, alone = (
         play(toy(one, rate=0.3, cloud=cloud), tmp_path).vectors
@@ -256,7 +258,7 @@ def test_gossip_goes_on_between_and_with_the_cloud(tmp_path: Path) -> None:
     assert weights == [["ct-02", "ct-04"], [CLOUD]] * 3
 
 
-def test_the_cloud_answers_whom_it_heard_at_its_deadline_and_the_others_next_time(
+def test_the_cloud_answers_the_uploaders_at_its_deadline_and_the_others_next_time(
     tmp_path: Path,
 ) -> None:
     """Everybody but ct-04 comes in time; ct-04 gets what the others have merged."""
@@ -292,7 +294,7 @@ def test_an_answer_and_a_message_exactly_when_the_wait_ends_are_both_in_time(
     tmp_path: Path,
 ) -> None:
     """At 1.5 s b hears c and then the cloud, and both its waits end: c's message must not end them
-    before the answer is heard.
+    before the answer is received.
     """
     link, speeds = Link(latency=0.5, bandwidth=1e300), {"a": 2.0, "c": 0.5}
     cloud = CloudSettings(every=1, wait=1.0, deadline=0.25)
@@ -305,10 +307,10 @@ def test_an_answer_and_a_message_exactly_when_the_wait_ends_are_both_in_time(
         speeds=speeds,
     )
     outcome = play(run, tmp_path)
-    heard = [
+    received = [
         (event.sender, event.t) for event in outcome.of(events.MessageReceived) if event.twin == "b"
     ]
-    assert heard == [("a", 0.75), ("c", 1.5), (CLOUD, 1.5)]
+    assert received == [("a", 0.75), ("c", 1.5), (CLOUD, 1.5)]
     (merged,) = [event for event in outcome.of(events.Merged) if event.twin == "b"]
     assert merged.weights == {CLOUD: 1.0}
 
@@ -491,9 +493,9 @@ def test_the_cloud_refuses_what_is_no_upload() -> None:
     run = toy(Ring(names=("a", "b")).build(1), rounds=1)
     twin = run("a")
     twin.begin(0.0)
-    twin.advance(1e9)  # a fit has begun
+    twin.advance(1e9)  # training has begun
     (parcel,) = twin.advance(1e9).envelopes
-    cloud = cloud_of(replace(run, terms=replace(run.terms, cloud=CloudSettings(1, 1.0, 1.0))))
+    cloud = cloud_of(replace(run, settings=replace(run.settings, cloud=CloudSettings(1, 1.0, 1.0))))
     cloud.post(replace(parcel, receiver=CLOUD, arrival_times=(0.5,)))
     (refusal,) = cloud.advance(1.0).events
     assert isinstance(refusal, events.MessageRefused)

@@ -52,10 +52,10 @@ def ward(**more: Any) -> Ward:
     return Ward(**{"arrivals": Arrivals(rate=10_000)} | more)
 
 
-def felt(rounds: int = 20, *, mirror: Ward | None = None, **more: Any) -> Toy:
+def felt(rounds: int = 20, *, device_link: Ward | None = None, **more: Any) -> Toy:
     chosen = {
         "mixing": Similarity(),
-        "mirror": mirror or ward(troubles=BROKEN),
+        "device_link": device_link or ward(troubles=BROKEN),
         "task": Judged,
         "rate": 0.2,
     }
@@ -148,19 +148,21 @@ def test_studies_of_the_quarantine_window_are_left_out_and_both_facts_are_told(
 
 
 def test_no_study_of_the_window_is_learnt_from_again_and_scans_go_on_afterwards() -> None:
-    mirror, never = (
+    device_link, never = (
         ward(troubles=BROKEN)("ct-02"),
         ward(troubles=BROKEN, coupling=DeviceLearningConfig(quarantine=False))("ct-02"),
     )
-    for one in (mirror, never):
+    for one in (device_link, never):
         one.advance(0.0, 0)
         assert one.current_data() is one.current_data()
     for t in (1.9, 2.5, 9.0):
-        for one in (mirror, never):
+        for one in (device_link, never):
             one.advance(t, 1)
             one.current_data()
     used = [
-        study.acquired_at for part in mirror.archive._selected_studies.values() for _, study in part
+        study.acquired_at
+        for part in device_link.archive._selected_studies.values()
+        for _, study in part
     ]
     assert used
     assert not [at for at in used if 1.0 <= at < 6.0]
@@ -183,8 +185,8 @@ def test_a_withheld_update_is_neither_merged_nor_waited_for(
         assert event.missing == ()
     sent = {event.round: event.bytes for event in select_events(outcome, facts.MessageSent)}
     assert all((sent[round] < min(sent[0], sent[1])) == (round in withheld) for round in sent)
-    healthy = play(felt(mirror=ward(arrivals=None)), tmp_path)
-    same_work = play(felt(mirror=ward(arrivals=None, troubles=BROKEN)), tmp_path)
+    healthy = play(felt(device_link=ward(arrivals=None)), tmp_path)
+    same_work = play(felt(device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path)
     assert same_work.events[-1].t == pytest.approx(healthy.events[-1].t, abs=0.1)
     assert {event.reason.split(":")[0] for event in outcome.of(facts.UpdateWithheld)} == {
         "quarantined",
@@ -193,11 +195,11 @@ def test_a_withheld_update_is_neither_merged_nor_waited_for(
     }
 
 
-def test_who_withholds_keeps_its_own_fit(tmp_path: Path) -> None:
-    outcome = play(felt(14, mirror=ward(arrivals=None, troubles=BROKEN)), tmp_path)
-    fitted = {event.round: event.loss for event in select_events(outcome, facts.TrainingFinished)}
+def test_who_withholds_keeps_its_own_trained_model(tmp_path: Path) -> None:
+    outcome = play(felt(14, device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path)
+    losses = {event.round: event.loss for event in select_events(outcome, facts.TrainingFinished)}
     rest = sorted(rounds_of(select_events(outcome, facts.UpdateWithheld)))
-    assert all(fitted[late] < fitted[early] for early, late in pairwise(rest)), (
+    assert all(losses[late] < losses[early] for early, late in pairwise(rest)), (
         "nearer to its own goal every round"
     )
 
@@ -250,7 +252,7 @@ def test_with_quarantine_switched_off_quality_still_shows_and_the_mixing_alone_d
         outcome = play(
             felt(
                 12,
-                mirror=ward(troubles=BROKEN, coupling=DeviceLearningConfig(quarantine=False)),
+                device_link=ward(troubles=BROKEN, coupling=DeviceLearningConfig(quarantine=False)),
                 mixing=mixing,
             ),
             tmp_path,
@@ -298,7 +300,7 @@ def test_two_levels_of_quality_leave_the_weights_symmetric_and_the_mean_where_it
         FOUR,
         rounds=20,
         mixing=Similarity(),
-        mirror=Ward(troubles=LATE, scanners=SCANNERS),
+        device_link=Ward(troubles=LATE, scanners=SCANNERS),
         speeds=speeds,
         pace=Synchronous(1.0),
     )
@@ -333,13 +335,16 @@ def round_to(weight: float) -> float:
 def test_push_sum_loses_no_mass_to_a_twin_that_withholds_for_a_while(tmp_path: Path) -> None:
     """What came meanwhile waits and is merged when the twin is back."""
     run = toy(
-        Complete(twins=4).build(1), rounds=25, aggregator=PushSum(), mirror=Ward(troubles=BROKEN)
+        Complete(twins=4).build(1),
+        rounds=25,
+        aggregator=PushSum(),
+        device_link=Ward(troubles=BROKEN),
     )
     swarm = LocalSwarm()
     events = list(
         Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
     )
-    twins: Sequence[Any] = [swarm.worker.members[name] for name in run.terms.everyone]
+    twins: Sequence[Any] = [swarm.worker.members[name] for name in run.settings.everyone]
     assert len([event for event in events if isinstance(event, facts.UpdateWithheld)]) > 3
     assert math.fsum(twin.shared_model.mass for twin in twins) == pytest.approx(4, rel=1e-12)
     ends, starts = (
@@ -362,8 +367,8 @@ class Water(Grey):
 
 
 def watered(made: Ward) -> DeviceLink:
-    mirror = made("ct-02")
-    old, source = mirror.archive, Water()
+    device_link = made("ct-02")
+    old, source = device_link.archive, Water()
     shard = Shard(
         *(
             tuple(
@@ -377,20 +382,20 @@ def watered(made: Ward) -> DeviceLink:
         (),
     )
     cohorts = {part: source.read(getattr(shard, part)) for part in LEARNING_PARTS}
-    mirror.archive = StudyArchive(
+    device_link.archive = StudyArchive(
         "ct-02", made.seed, shard, source, cohorts, old.usual_scanner, made.arrivals
     )
-    return mirror
+    return device_link
 
 
-def test_images_change_with_their_scanner_even_if_its_phantoms_lie() -> None:
-    lying = {
+def test_images_change_with_their_scanner_even_if_its_phantoms_do_not_show_it() -> None:
+    misleading = {
         "ct-02": (
             ScheduledFault("falsified_qa", 20),
             ScheduledFault("hu_drift", 27, params={"rate": 4.0}),
         )
     }
-    calm, odd = watered(ward()), watered(ward(troubles=lying))
+    calm, odd = watered(ward()), watered(ward(troubles=misleading))
     shifts = []
     for t in (0.0, 1.9, 6.0, 12.0):
         told = odd.advance(t, int(t))
@@ -398,8 +403,8 @@ def test_images_change_with_their_scanner_even_if_its_phantoms_lie() -> None:
         assert {event.quality for event in told if isinstance(event, facts.DeviceChanged)} <= {1.0}
         assert (odd.withholding_reason, odd.device_status.lifecycle) == ("", "active")
         seen, usual = (
-            mirror.current_data().cohorts["train"].pixels.astype(float).mean()
-            for mirror in (odd, calm)
+            device_link.current_data().cohorts["train"].pixels.astype(float).mean()
+            for device_link in (odd, calm)
         )
         shifts.append(seen - usual)
     assert shifts[:2] == [0.0, 0.0], "acquired before"
@@ -411,8 +416,8 @@ def test_images_change_with_their_scanner_even_if_its_phantoms_lie() -> None:
 
 
 def test_a_passing_software_change_triggers_adaptation_and_a_careful_return(tmp_path: Path) -> None:
-    mirror = Ward(troubles=UPGRADED, coupling=DeviceLearningConfig(adapt=3))
-    outcome = play(felt(mirror=mirror), tmp_path)
+    device_link = Ward(troubles=UPGRADED, coupling=DeviceLearningConfig(adapt=3))
+    outcome = play(felt(device_link=device_link), tmp_path)
     adapted = select_events(outcome, facts.AdaptationRound)
     assert [event.round for event in adapted] == list(range(adapted[0].round, adapted[0].round + 3))
     assert {event.reason for event in adapted} == {"noise, noise texture, sharpness changed"}
@@ -430,7 +435,7 @@ def test_a_passing_software_change_triggers_adaptation_and_a_careful_return(tmp_
 
 def test_adaptation_can_be_switched_off(tmp_path: Path) -> None:
     outcome = play(
-        felt(mirror=Ward(troubles=UPGRADED, coupling=DeviceLearningConfig(adapt=0))), tmp_path
+        felt(device_link=Ward(troubles=UPGRADED, coupling=DeviceLearningConfig(adapt=0))), tmp_path
     )
     assert not outcome.of(facts.AdaptationRound)
     assert not outcome.of(facts.UpdateWithheld)
@@ -451,8 +456,10 @@ FAULTS = {
 
 @pytest.mark.parametrize("kind", FAULTS)
 def test_a_fault_and_its_repair_never_adapt_the_model(kind: str) -> None:
-    mirror = Ward(troubles={"ct-02": (ScheduledFault(kind, 27, params=FAULTS[kind]),)})("ct-02")
-    told = [event for day in range(20) for event in mirror.advance(float(day), day)]
+    device_link = Ward(troubles={"ct-02": (ScheduledFault(kind, 27, params=FAULTS[kind]),)})(
+        "ct-02"
+    )
+    told = [event for day in range(20) for event in device_link.advance(float(day), day)]
     assert not [event for event in told if isinstance(event, facts.AdaptationRound)]
     assert (
         kind in ("tube_wear", "arc_burst", "ring")
@@ -464,42 +471,44 @@ def test_a_fault_during_adaptation_breaks_it_off_and_it_begins_anew_when_the_dev
     None
 ):
     troubles = (*UPGRADED["ct-02"], ScheduledFault("hu_step", 29, params={"hu": 9.0}))
-    mirror = Ward(troubles={"ct-02": troubles}, coupling=DeviceLearningConfig(adapt=4))("ct-02")
+    device_link = Ward(troubles={"ct-02": troubles}, coupling=DeviceLearningConfig(adapt=4))(
+        "ct-02"
+    )
     begun = 0
     for half in range(24):
-        begun += [type(event) for event in mirror.advance(half / 2, half)].count(
+        begun += [type(event) for event in device_link.advance(half / 2, half)].count(
             facts.AdaptationRound
         )
-        mirror.record_scores({"accuracy": 0.8}, half / 2)
-        state = mirror.device.log.state
-        if mirror.device.log.state.lifecycle in ("quarantined", "maintenance", "verifying"):
-            assert mirror.withholding_reason
-            assert mirror.device_status.quality == 0
+        device_link.record_scores({"accuracy": 0.8}, half / 2)
+        state = device_link.device.log.state
+        if device_link.device.log.state.lifecycle in ("quarantined", "maintenance", "verifying"):
+            assert device_link.withholding_reason
+            assert device_link.device_status.quality == 0
             if state.get("lifecycle.since") < half / 2:
-                assert not mirror.adapting
-        assert mirror.current_data().adapt == mirror.adapting
-    assert mirror.change == ""
+                assert not device_link.adapting
+        assert device_link.current_data().adapt == device_link.adapting
+    assert device_link.change == ""
     assert 4 < begun < 8, "begun, broken off, begun anew"
-    assert mirror.device.log.state.lifecycle in ("baseline", "active")
+    assert device_link.device.log.state.lifecycle in ("baseline", "active")
 
 
 def test_the_careful_return_lasts_until_the_model_is_as_good_as_before() -> None:
-    mirror = Ward(troubles=UPGRADED, coupling=DeviceLearningConfig(recovery_tolerance=0.02))(
+    device_link = Ward(troubles=UPGRADED, coupling=DeviceLearningConfig(recovery_tolerance=0.02))(
         "ct-02"
     )
     scores = {"before": 0.9, "after": 0.8, "nearly": 0.885}
     for round in range(4):
-        mirror.advance(float(round), round)
-        mirror.record_scores(
-            {"accuracy": scores["before" if not mirror.adapting else "after"]}, float(round)
+        device_link.advance(float(round), round)
+        device_link.record_scores(
+            {"accuracy": scores["before" if not device_link.adapting else "after"]}, float(round)
         )
-    assert mirror.adapting
-    mirror.advance(4.0, 4)
-    assert mirror.device_status.quality == 0.5
-    mirror.record_scores({"accuracy": scores["after"]}, 4.0)
-    assert mirror.device_status.quality == 0.5
-    mirror.record_scores({"accuracy": scores["nearly"]}, 4.0)
-    assert mirror.device_status.quality == 1.0
+    assert device_link.adapting
+    device_link.advance(4.0, 4)
+    assert device_link.device_status.quality == 0.5
+    device_link.record_scores({"accuracy": scores["after"]}, 4.0)
+    assert device_link.device_status.quality == 0.5
+    device_link.record_scores({"accuracy": scores["nearly"]}, 4.0)
+    assert device_link.device_status.quality == 1.0
 
 
 def mark(*values: float) -> tuple[float, ...]:
@@ -550,7 +559,7 @@ def plain(events: Iterable[Any]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("at", [0.0, 1.3, 2.1, 4.9, 6.4, 8.0])
-def test_a_mirror_resumed_from_its_memory_goes_on_with_the_same_events(at: float) -> None:
+def test_a_device_link_resumed_from_its_memory_goes_on_with_the_same_events(at: float) -> None:
     troubles = {
         "ct-02": (*BROKEN["ct-02"], ScheduledFault("slice_change", 33, params={"slice_mm": 5.0}))
     }
@@ -575,7 +584,7 @@ def test_a_mirror_resumed_from_its_memory_goes_on_with_the_same_events(at: float
     assert whole.save_state() == revived.save_state()
 
 
-def test_a_resumed_mirror_has_the_studies_it_had() -> None:
+def test_a_resumed_device_link_has_the_studies_it_had() -> None:
     made = ward(troubles=BROKEN)
     whole, revived = made("ct-02"), made("ct-02")
     for t in (0.0, 0.7, 1.9, 2.6):
@@ -585,7 +594,9 @@ def test_a_resumed_mirror_has_the_studies_it_had() -> None:
     for t in (2.6, 7.0):
         assert plain(whole.advance(t, 1)) == plain(revived.advance(t, 1))
         for part in ("train", "validation"):
-            one, other = (mirror.current_data().cohorts[part] for mirror in (whole, revived))
+            one, other = (
+                device_link.current_data().cohorts[part] for device_link in (whole, revived)
+            )
             assert one.pixels.tobytes() == other.pixels.tobytes()
             assert one.labels.tobytes() == other.labels.tobytes()
 
@@ -633,8 +644,8 @@ def test_a_crash_in_the_middle_changes_nothing_of_the_devices_life(
     assert all(one == other for one, other in zip(*lives, strict=False))
 
 
-def test_a_fit_that_is_computed_early_learns_from_the_same_studies() -> None:
-    run = felt(4, mirror=ward(troubles=BROKEN, day_s=0.2))
+def test_training_that_is_computed_early_learns_from_the_same_studies() -> None:
+    run = felt(4, device_link=ward(troubles=BROKEN, day_s=0.2))
     steps: list[list[bytes]] = []
     for early in (False, True):
         twin: Any = run("ct-02")
@@ -658,7 +669,9 @@ class Idle(Pull):
         return RoundWorkload(self.layout.names, 0, 0)
 
 
-def test_a_round_without_any_training_sample_does_not_fit_and_still_gossips(tmp_path: Path) -> None:
+def test_a_round_without_any_training_sample_does_not_train_and_still_gossips(
+    tmp_path: Path,
+) -> None:
     run = toy(FOUR, rounds=4, task=Idle)
     outcome = play(run, tmp_path)
     assert not outcome.of(facts.TrainingStarted)
@@ -667,27 +680,27 @@ def test_a_round_without_any_training_sample_does_not_fit_and_still_gossips(tmp_
     assert all(len(event.weights) == 2 for event in outcome.of(facts.Merged))
 
 
-def test_a_mirror_of_nothing_changes_nothing(tmp_path: Path) -> None:
+def test_a_device_link_of_nothing_changes_nothing(tmp_path: Path) -> None:
     with_, without = (
-        play(toy(FOUR, rounds=6, rate=0.3, mirror=mirror), tmp_path)
-        for mirror in (partial(DeviceLink, metrics=CLASSIFICATION_METRICS), None)
+        play(toy(FOUR, rounds=6, rate=0.3, device_link=device_link), tmp_path)
+        for device_link in (partial(DeviceLink, metrics=CLASSIFICATION_METRICS), None)
     )
     assert with_.digest == without.digest
 
 
 def test_studies_can_arrive_where_no_device_is_known() -> None:
-    mirror = DeviceLink("ct-01", None, ward()("ct-01").archive, metrics=CLASSIFICATION_METRICS)
-    (arrived,) = mirror.advance(5.0, 0)
+    device_link = DeviceLink("ct-01", None, ward()("ct-01").archive, metrics=CLASSIFICATION_METRICS)
+    (arrived,) = device_link.advance(5.0, 0)
     assert isinstance(arrived, facts.StudiesArrived)
-    assert arrived.held == len(mirror.current_data().cohorts["train"])
-    assert mirror.device_status == DeviceStatus()
-    assert mirror.withholding_reason == ""
+    assert arrived.held == len(device_link.current_data().cohorts["train"])
+    assert device_link.device_status == DeviceStatus()
+    assert device_link.withholding_reason == ""
 
 
-def test_a_device_that_was_just_installed_is_not_heard_before_its_first_days() -> None:
-    mirror = Ward()("ct-01")
-    mirror.device.config = replace(mirror.device.config, history=0)
-    logged, changed = mirror.advance(0.0, 0)
+def test_a_device_that_was_just_installed_is_not_merged_before_its_first_days() -> None:
+    device_link = Ward()("ct-01")
+    device_link.device.config = replace(device_link.device.config, history=0)
+    logged, changed = device_link.advance(0.0, 0)
     assert isinstance(logged, facts.DeviceLogged)
     assert (changed.lifecycle, changed.quality) in (("commissioning", 0.0), ("baseline", 1.0))
 
@@ -709,7 +722,7 @@ class Wiretap(LocalSwarm):
 
 
 def test_peers_get_four_signs_of_a_device_and_nothing_else_of_it(tmp_path: Path) -> None:
-    run, swarm = felt(12, mirror=ward(troubles=BROKEN, scanners=SCANNERS)), Wiretap()
+    run, swarm = felt(12, device_link=ward(troubles=BROKEN, scanners=SCANNERS)), Wiretap()
     events = list(
         Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
     )
@@ -764,9 +777,9 @@ def test_weight_falls_with_the_difference_that_the_phantoms_of_two_scanners_show
     made = Ward(scanners=SCANNERS)
     signs = {}
     for name in SCANNERS:
-        mirror = made(name)
-        mirror.advance(0.0, 0)
-        signs[name] = mirror.device_status
+        device_link = made(name)
+        device_link.advance(0.0, 0)
+        signs[name] = device_link.device_status
     weight = {
         name: Similarity().weight(EdgeEnd(2, signs["ct-01"]), EdgeEnd(2, signs[name]))
         for name in SCANNERS

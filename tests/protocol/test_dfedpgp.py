@@ -61,7 +61,7 @@ class SquaredError(Objective):
 
 @dataclass(frozen=True)
 class TwoNumbers(Pull):
-    """Fits body and head with the real training loop and the defaults of the policy."""
+    """Trains body and head with the real training loop and the defaults of the policy."""
 
     layout: ParameterLayout = NETWORK.layout
 
@@ -96,9 +96,9 @@ def test_bodies_reach_the_mean_of_all_over_directed_edges_and_heads_stay(tmp_pat
         partners=Epidemic(2),
         aggregator=PushSum(),
     )
-    first = np.stack([PrivateHead(name).initial_parameters() for name in run.terms.everyone])
+    first = np.stack([PrivateHead(name).initial_parameters() for name in run.settings.everyone])
     outcome = play(run, tmp_path)
-    last = np.stack([outcome.vectors[name] for name in run.terms.everyone])
+    last = np.stack([outcome.vectors[name] for name in run.settings.everyone])
     body = PrivateHead("ct-01").layout.spans[0][1]
     np.testing.assert_allclose(last[:, :body], np.tile(first[:, :body].mean(0), (8, 1)), atol=1e-4)
     assert last[:, body:].tobytes() == first[:, body:].tobytes()

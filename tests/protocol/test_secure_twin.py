@@ -38,13 +38,13 @@ FIVE = Complete(twins=5).build(1)
 RECEIVER, *SENDERS = FIVE.names
 
 
-def masked(topology: Any = FIVE, **options: Any) -> Toy:
+def secure_toy(topology: Any = FIVE, **options: Any) -> Toy:
     return toy(
         topology, **{"rounds": 2, "rate": 0.2, "secure_aggregation": SecureAggregation(), **options}
     )
 
 
-def masked_storm(seed: int, rounds: int = 6) -> Toy:
+def secure_toy_storm(seed: int, rounds: int = 6) -> Toy:
     topology = Exponential(twins=6).build(seed)
     incidents = (
         *Absences(0.2, 2.5, 10).draw_outages(topology.names[2:], seed),
@@ -54,7 +54,7 @@ def masked_storm(seed: int, rounds: int = 6) -> Toy:
         SlowLink(("ct-01", "ct-03"), 1.0, 6.0, 9.0),
     )
     link = Link(0.05, 1e5, jitter=0.1, loss=0.1, duplication=0.1, timeout=60 * (seed % 2))
-    return masked(
+    return secure_toy(
         topology, rounds=rounds, incidents=incidents, link=link, pace=Synchronous(2.0), seed=seed,
         speeds={"ct-03": 0.5, "ct-04": 3.0},
     )  # fmt: skip
@@ -62,12 +62,12 @@ def masked_storm(seed: int, rounds: int = 6) -> Toy:
 
 def read_header(run: Toy, message: Envelope) -> MessageHeader:
     assert message.payload is not None
-    expectation = run.terms.message_expectation(message.receiver, LAYOUT)
+    expectation = run.settings.message_expectation(message.receiver, LAYOUT)
     return read_message_header(message.head, message.payload.data, expectation)
 
 
 def list_openings(messages: list[Words]) -> list[tuple[int, ...]]:
-    """Attack: try every sum and difference of masked messages; return those without masks."""
+    """Attack: try every sum and difference of padded messages; return those without pads."""
     signs = np.array(list(product((0, 1, -1), repeat=len(messages)))[1:])
     totals = signs.astype(np.uint64) @ np.array(messages)
     is_small = (np.abs(totals.view(np.int64).astype(float)) < 2.0**45).mean(axis=1) > 0.5
@@ -75,7 +75,7 @@ def list_openings(messages: list[Words]) -> list[tuple[int, ...]]:
 
 
 def tap(run: Toy, wire: Wire, receiver: str) -> list[tuple[MessageHeader, Words]]:
-    """Return all masked values that reached `receiver`, in time or not."""
+    """Return all padded values that reached `receiver`, in time or not."""
     messages = [(read_header(run, f), f.payload) for f in wire.messages if f.receiver == receiver]
     return [(h, p.view(np.uint64)) for h, p in messages if p is not None and h.kind == "padded"]
 
@@ -97,11 +97,13 @@ def tap(run: Toy, wire: Wire, receiver: str) -> list[tuple[MessageHeader, Words]
     ],
     ids=lambda options: "+".join(options),
 )
-def test_the_result_is_that_without_masks(options: dict[str, Any], tmp_path: Path) -> None:
-    run = masked(**options)
+def test_the_result_is_that_without_secure_aggregation(
+    options: dict[str, Any], tmp_path: Path
+) -> None:
+    run = secure_toy(**options)
     outcome, plain = (
         play(run, tmp_path),
-        play(masked(**options | {"secure_aggregation": None}), tmp_path),
+        play(secure_toy(**options | {"secure_aggregation": None}), tmp_path),
     )
     check_history(outcome, run)
     assert outcome.of(events.SecureSumCompleted)
@@ -120,14 +122,14 @@ class StalenessWeighted(WeightedMean):
 
 
 def test_equal_models_stay_as_they_are_if_weights_depend_on_the_time(tmp_path: Path) -> None:
-    run = masked(rounds=1, rate=0.0, task=Together, aggregator=StalenessWeighted())
+    run = secure_toy(rounds=1, rate=0.0, task=Together, aggregator=StalenessWeighted())
     outcome = play(run, tmp_path)
     assert len(outcome.of(events.SecureSumCompleted)) == 5
     np.testing.assert_allclose(outcome.vectors[RECEIVER], run(RECEIVER).vector, rtol=0, atol=1e-6)
 
 
 def test_messages_hold_sums_only_and_keys_change_no_event(tmp_path: Path) -> None:
-    runs, wires = [masked(rounds=2), masked(rounds=2)], [Wire(), Wire()]
+    runs, wires = [secure_toy(rounds=2), secure_toy(rounds=2)], [Wire(), Wire()]
     first, second = (conduct(run, wire, tmp_path) for run, wire in zip(runs, wires, strict=True))
     assert first.digest == second.digest
     tapped = [words for _, words in tap(runs[0], wires[0], RECEIVER)]
@@ -140,14 +142,14 @@ def test_messages_hold_sums_only_and_keys_change_no_event(tmp_path: Path) -> Non
 
 
 def test_a_twin_that_goes_before_the_roll_call_costs_no_sum(tmp_path: Path) -> None:
-    outcome = play(masked(rounds=1, incidents=[Leave("ct-05", 0.52)]), tmp_path)
+    outcome = play(secure_toy(rounds=1, incidents=[Leave("ct-05", 0.52)]), tmp_path)
     assert [event.members for event in outcome.of(events.SecureSumCompleted)] == [3] * 4
     assert {w for event in outcome.of(events.Merged) for w in event.weights.values()} == {0.25}
 
 
-def test_a_late_message_opens_nothing_but_the_sum_that_was_given_up(tmp_path: Path) -> None:
+def test_a_late_message_opens_nothing_but_the_sum_that_was_aborted(tmp_path: Path) -> None:
     slow = SlowLink((RECEIVER, "ct-05"), 0.68, 9.0, 200.0)  # from after the view is sent
-    run, wire = masked(rounds=2, incidents=[slow], pace=Synchronous(2.0)), Wire()
+    run, wire = secure_toy(rounds=2, incidents=[slow], pace=Synchronous(2.0)), Wire()
     outcome = conduct(run, wire, tmp_path)
     lost = next(event for event in outcome.of(events.SecureSumAborted) if event.twin == RECEIVER)
     assert (lost.round, lost.reason, lost.silent) == (0, "a member fell silent", ("ct-05",))
@@ -198,7 +200,7 @@ class CuriousReceiver:
 
 
 def test_a_second_view_of_one_round_is_refused() -> None:
-    curious = CuriousReceiver(masked())
+    curious = CuriousReceiver(secure_toy())
     whole = decode_sum(np.sum([one.view(np.uint64) for one in curious.collect(SENDERS)], axis=0))
     assert curious.collect(SENDERS[:3]) == ["E431"] * 3
     assert curious.ask("ct-02", "view", curious.make_view(SENDERS), round=1) == "E431"
@@ -214,7 +216,7 @@ def test_a_second_view_of_one_round_is_refused() -> None:
 
 @pytest.mark.parametrize("left_out", [(0, 0), (2, 2), (0, 2)])
 def test_different_views_for_different_members_open_nothing(left_out: tuple[int, int]) -> None:
-    curious, answers = CuriousReceiver(masked()), []
+    curious, answers = CuriousReceiver(secure_toy()), []
     for name, gone in zip(SENDERS, (*left_out, 0, 0), strict=True):
         others = [other for other in SENDERS if other != name]
         view = curious.make_view([member for member in SENDERS if member != others[gone]])
@@ -223,7 +225,7 @@ def test_different_views_for_different_members_open_nothing(left_out: tuple[int,
 
 
 def test_views_that_would_show_a_single_twin_are_refused() -> None:
-    curious = CuriousReceiver(masked(Exponential(twins=8).build(1)))
+    curious = CuriousReceiver(secure_toy(Exponential(twins=8).build(1)))
     for names, weights in (
         (["ct-02"], (0.2,)),
         (["ct-02", "ct-03"], (0.2, 0.2)),
@@ -240,13 +242,13 @@ def test_views_that_would_show_a_single_twin_are_refused() -> None:
 
 
 def test_a_roll_call_gets_no_signature_for_a_later_round() -> None:
-    curious = CuriousReceiver(masked(rounds=50))
+    curious = CuriousReceiver(secure_toy(rounds=50))
     curious.ask("ct-02", "roll_call", round=40)
     assert curious.twins["ct-02"].endpoint.signer.proofs.confirmed == 0
 
 
 def test_revived_twins_do_not_give_the_same_values_to_a_second_view() -> None:
-    curious = CuriousReceiver(masked())
+    curious = CuriousReceiver(secure_toy())
     curious.collect(SENDERS)
     view = curious.make_view(SENDERS[:3])
     for name in SENDERS[:3]:
@@ -260,8 +262,8 @@ def test_revived_twins_do_not_give_the_same_values_to_a_second_view() -> None:
         assert curious.ask(name, "view", view) == "E409"
 
 
-def test_other_values_get_other_masks_with_the_same_keys(tmp_path: Path) -> None:
-    run, wires = masked(rounds=1), [Wire(), Wire()]
+def test_other_values_get_other_pads_with_the_same_keys(tmp_path: Path) -> None:
+    run, wires = secure_toy(rounds=1), [Wire(), Wire()]
     conduct(run, wires[0], tmp_path)
     conduct(replace(run, rate=0.3), wires[1], tmp_path)
     messages = [words for wire in wires for _, words in tap(run, wire, RECEIVER)]
@@ -269,12 +271,12 @@ def test_other_values_get_other_masks_with_the_same_keys(tmp_path: Path) -> None
 
 
 def test_values_beyond_fixed_point_stay_out_of_the_sums(tmp_path: Path) -> None:
-    outcome = play(masked(task=Poison, rounds=3), tmp_path)
+    outcome = play(secure_toy(task=Poison, rounds=3), tmp_path)
     assert [(e.twin, e.round) for e in outcome.of(events.OfferWithheld)] == [(RECEIVER, 2)]
     assert all(np.isfinite(outcome.vectors[name]).all() for name in SENDERS)
 
 
-def test_a_member_with_wrong_masks_spoils_no_model(tmp_path: Path) -> None:
+def test_a_member_with_wrong_pads_spoils_no_model(tmp_path: Path) -> None:
     class WrongKeys(LocalSwarm):
         def start(self, *arguments: Any) -> Any:  # type: ignore[override]
             steps = super().start(*arguments)
@@ -282,7 +284,7 @@ def test_a_member_with_wrong_masks_spoils_no_model(tmp_path: Path) -> None:
             twin.keys.derive_pairwise_key = lambda peer, context: bytes(32)
             return steps
 
-    outcome = conduct(masked(rounds=1), WrongKeys(), tmp_path)
+    outcome = conduct(secure_toy(rounds=1), WrongKeys(), tmp_path)
     assert [event.reason for event in outcome.of(events.SecureSumAborted)] == [
         "pads did not cancel"
     ] * 4
@@ -295,7 +297,8 @@ def test_the_rank_audit_names_a_real_attack(tmp_path: Path) -> None:
     topology = Exponential(twins=8).build(1)
     models = [Pull("ct-01").initial_parameters()]
     models += [
-        play(masked(topology, rounds=k, rate=0.0), tmp_path).vectors["ct-01"] for k in (1, 2, 3, 4)
+        play(secure_toy(topology, rounds=k, rate=0.0), tmp_path).vectors["ct-01"]
+        for k in (1, 2, 3, 4)
     ]
     mixing = np.array([[(a - b) % 8 not in (3, 5) for a in range(8)] for b in range(8)]) / 6
     rows = np.array([np.linalg.matrix_power(mixing, k)[0] for k in range(5)])
@@ -307,7 +310,7 @@ def test_the_rank_audit_names_a_real_attack(tmp_path: Path) -> None:
     "seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 13))]
 )
 def test_under_faults_each_value_is_in_one_sum_of_at_least_k(seed: int, tmp_path: Path) -> None:
-    run, wire = masked_storm(seed), Wire()
+    run, wire = secure_toy_storm(seed), Wire()
     outcome = conduct(run, wire, tmp_path)
     check_history(outcome, run)
     assert {event.code for event in outcome.of(events.MessageRefused)} <= {"E407", "E408", "E409"}
@@ -327,11 +330,13 @@ def test_most_sums_survive_absences_and_lost_messages(tmp_path: Path) -> None:
     topology = Exponential(twins=8).build(1)
     incidents = Absences(0.3, 6, 300).draw_outages(topology.names, 1)
     link, pace = Link(0.1, loss=0.1, timeout=0), Synchronous(5)
-    outcome = play(masked(topology, rounds=8, incidents=incidents, link=link, pace=pace), tmp_path)
+    outcome = play(
+        secure_toy(topology, rounds=8, incidents=incidents, link=link, pace=pace), tmp_path
+    )
     assert len(outcome.of(events.SecureSumCompleted)) > len(outcome.of(events.SecureSumAborted)) > 0
 
 
 def test_a_run_with_restarts_ends_like_one_without(tmp_path: Path) -> None:
-    run = masked_storm(2, rounds=3)
+    run = secure_toy_storm(2, rounds=3)
     restarted = play_with_restarts(run, tmp_path, 60, shuffle=1)
     assert restarted.digest == play(run, tmp_path / "once").digest

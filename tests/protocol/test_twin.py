@@ -86,7 +86,7 @@ def stacked(vectors: Mapping[str, Vector]) -> Matrix:
 
 
 def start(run: Toy) -> Matrix:
-    return stacked({name: run(name).vector for name in run.terms.everyone})  # type: ignore[attr-defined]
+    return stacked({name: run(name).vector for name in run.settings.everyone})  # type: ignore[attr-defined]
 
 
 def end(run: Toy, folder: Path) -> Matrix:
@@ -270,7 +270,7 @@ def test_neighbours_start_again_where_top_k_sends_more_layers_than_before(
 
 @pytest.mark.parametrize("partners", [AllNeighbours(), RandomNeighbours(1)], ids=["all", "random"])
 def test_with_top_k_the_mean_of_quadratics_is_exact(partners: Any, tmp_path: Path) -> None:
-    """Each twin is pulled to its goal: the mean of all goes where it goes without exchange."""
+    """Each twin is pulled to its goal: the mean of all goes where the local baseline goes."""
     options: dict[str, Any] = {"rounds": 20, "rate": 0.2, "task": Quadratic}
     alone = end(toy(partners=NoPartners(), **options), tmp_path / "alone")
     together = end(toy(partners=partners, codec=TopK(share=0.2), **options), tmp_path / "together")
@@ -289,7 +289,7 @@ def test_top_k_keeps_the_mean_whatever_is_lost(tmp_path: Path) -> None:
     assert disagreement(models) < 0.5 * disagreement(goals)
 
 
-def test_what_nobody_heard_does_not_count_as_told(tmp_path: Path) -> None:
+def test_what_nobody_received_does_not_count_as_sent(tmp_path: Path) -> None:
     away = [Partition((("ct-01",),), 0.0, None)]
     run = toy(rounds=3, rate=0.5, task=Together, codec=TopK(), incidents=away, pace=Asynchronous())
     swarm = LocalSwarm()
@@ -379,7 +379,7 @@ def keeps_the_mean(run: Toy) -> None:
     models, drift, outcome = dwindle(run)
     assert drift < FLOAT
     assert disagreement(models) <= disagreement(start(run)) + FLOAT
-    assert len(outcome.of(facts.TwinDone)) == len(run.terms.everyone)
+    assert len(outcome.of(facts.TwinDone)) == len(run.settings.everyone)
     check_history(outcome, run)
 
 
@@ -436,9 +436,9 @@ def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
     run: Toy, wait: float
 ) -> None:
     """Gossip was over at its deadline, which the other end counts with."""
-    terms = replace(run.terms, cloud=CloudSettings(every=1, wait=wait, deadline=1.0))
+    with_cloud = replace(run.settings, cloud=CloudSettings(every=1, wait=wait, deadline=1.0))
     keeps_the_mean(
-        replace(run, terms=terms, world=replace(run.world, cloud_link=Link(latency=1000.0)))
+        replace(run, settings=with_cloud, world=replace(run.world, cloud_link=Link(latency=1000.0)))
     )
 
 
@@ -526,7 +526,7 @@ def mass_and_sum(run: Toy, folder: Path) -> tuple[float, Matrix, Matrix]:
     events = list(
         Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(folder)))
     )
-    twins: Sequence[Any] = [swarm.worker.members[name] for name in run.terms.everyone]
+    twins: Sequence[Any] = [swarm.worker.members[name] for name in run.settings.everyone]
     shares = [
         (
             twin.shared_model.mass,
@@ -578,7 +578,7 @@ def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs
         pace=pace,
     )
     mass, product, _ = mass_and_sum(run, tmp_path)
-    n = len(run.terms.everyone)
+    n = len(run.settings.everyone)
     assert mass == pytest.approx(n, rel=1e-12)
     assert np.abs(product - start(run).sum(axis=0)).max() < n * FLOAT
 
@@ -597,7 +597,9 @@ def test_push_sum_reaches_the_first_mean_where_plain_averaging_need_not(
     assert np.abs(models - first.mean(axis=0)).max() < 1e-3
 
 
-def test_push_sum_stays_finite_where_one_twin_sends_far_more_than_it_hears(tmp_path: Path) -> None:
+def test_push_sum_stays_finite_where_one_twin_sends_far_more_than_it_receives(
+    tmp_path: Path,
+) -> None:
     """Asynchronous, one scanner fifty times as fast: its weight falls to nothing, its model must
     not blow up.
     """
@@ -716,7 +718,7 @@ def test_a_duplicate_is_refused_once_and_changes_nothing(tmp_path: Path) -> None
     assert stacked(single.vectors).tobytes() == stacked(doubled.vectors).tobytes()
 
 
-def test_an_isolated_twin_trains_alone(tmp_path: Path) -> None:
+def test_an_isolated_twin_trains_only_locally(tmp_path: Path) -> None:
     run = toy(rounds=5, rate=0.2, incidents=[Partition((("ct-03",),), 0.0, None)])
     alone = toy(rounds=5, rate=0.2, partners=NoPartners())
     assert (play(run, tmp_path).vectors["ct-03"] == play(alone, tmp_path).vectors["ct-03"]).all()

@@ -20,7 +20,7 @@ CLOUD_DOWN = (62.0, 128.0)
 
 
 class Staged:
-    """Twin i fits for a time of its own.
+    """Twin i trains for a time of its own.
 
     Messages take 0.2 s and 5 MB/s; the rest is a script scaled to `rounds`.
     """
@@ -46,7 +46,7 @@ class Staged:
         )
         self.random = random.Random(seed)
         self.events: list[Event] = []
-        self.heard: dict[str, list[tuple[float, str]]] = {name: [] for name in self.names}
+        self.received: dict[str, list[tuple[float, str]]] = {name: [] for name in self.names}
         eventful = exchange and twins >= 6
         self.down = {self.names[2]: (70.0, 105.0)} if eventful else {}
         self.crash = (self.names[4], 84.0, 92.0) if eventful else None
@@ -210,7 +210,7 @@ class Staged:
                 metrics=tuple(CLASSIFICATION_METRICS.to_list()),
             )
         )
-        times = {name: self.fits(i) for i, name in enumerate(self.names)}
+        times = {name: self.trainings(i) for i, name in enumerate(self.names)}
         if self.exchange:
             for i, name in enumerate(self.names):
                 self.messages(i, name, times[name])
@@ -224,8 +224,8 @@ class Staged:
         order = {id(event): number for number, event in enumerate(self.events)}
         return sorted(self.events, key=lambda event: (event.t, order[id(event)]))
 
-    def fits(self, i: int) -> list[tuple[float, float]]:
-        """(start, end) of every fit of twin i."""
+    def trainings(self, i: int) -> list[tuple[float, float]]:
+        """(start, end) of every local training of twin i."""
         name = self.names[i]
         t = self.late[1] if self.late and self.late[0] == name else 0.0
         span = sum(self.labels(i)) * 0.09 / self.scanner(i)["speed"] + 2.0
@@ -242,8 +242,8 @@ class Staged:
             t = until + 1.5
         return found
 
-    def messages(self, i: int, name: str, fits: list[tuple[float, float]]) -> None:
-        for number, (_, sent) in enumerate(fits, 1):
+    def messages(self, i: int, name: str, trainings: list[tuple[float, float]]) -> None:
+        for number, (_, sent) in enumerate(trainings, 1):
             for to in self.neighbours(i):
                 slow = 10 if {name, to} == set(self.names[:2]) and 30 < sent < 110 else 1
                 arrives = sent + 0.2 + MESSAGE / 5e6 * slow
@@ -297,7 +297,7 @@ class Staged:
                         staleness=arrives - sent,
                     )
                 )
-                self.heard[to].append((arrives, name))
+                self.received[to].append((arrives, name))
             if number % 4 == 0:
                 self.ask_cloud(name, number, sent)
 
@@ -327,11 +327,11 @@ class Staged:
                 t=sent + 0.5, twin="cloud", to=name, round=number, bytes=MESSAGE, arrives=sent + 0.9
             )
         )
-        self.heard[name].append((sent + 0.9, "cloud"))
+        self.received[name].append((sent + 0.9, "cloud"))
 
-    def learning(self, i: int, name: str, fits: list[tuple[float, float]]) -> None:
-        """What is seen of the twin itself: fits, merges and scores that rise and saturate, lower
-        without exchange.
+    def learning(self, i: int, name: str, trainings: list[tuple[float, float]]) -> None:
+        """What is seen of the twin itself: training, merges and scores that rise and saturate,
+        lower in the local-only baseline.
         """
         labels = self.labels(i)
         self.events.append(
@@ -349,7 +349,7 @@ class Staged:
         )
         top = (0.86 if self.exchange else 0.68) - 0.05 * (i % 3)
         before = 0.0
-        for number, (start, end) in enumerate(fits, 1):
+        for number, (start, end) in enumerate(trainings, 1):
             level = 0.34 + (top - 0.34) * (1 - 0.76**number) + self.random.uniform(-0.03, 0.03)
             self.events.append(events.TrainingStarted(t=start, twin=name, round=number, until=end))
             self.events.append(
@@ -364,7 +364,7 @@ class Staged:
                 )
             )
             merged = end + 1.5
-            came = sorted({sender for at, sender in self.heard[name] if before < at <= merged})
+            came = sorted({sender for at, sender in self.received[name] if before < at <= merged})
             weights = {sender: round(1 / 3, 4) for sender in came} | {
                 name: round(1 - len(came) / 3, 4)
             }
@@ -507,7 +507,7 @@ def _chunk(kind: bytes, data: bytes) -> bytes:
 
 
 def save(run: Path, **options: Any) -> Path:
-    """Write a run folder: events of the staged run and of its control, and previews (portrait,
+    """Write a run folder: events of the staged run and of its baseline, and previews (portrait,
     landscape and square ones).
     """
     from p2pftl.results.record import EventRecorder

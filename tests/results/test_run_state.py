@@ -171,7 +171,7 @@ def test_the_cloud_is_no_twin_and_counts_for_no_progress():
     assert set(board.rows) == {"a", "b", "c"}
 
 
-def test_a_fit_that_was_thrown_away_is_noted():
+def test_discarded_training_is_noted():
     board = folded(
         [
             make_run_planned(),

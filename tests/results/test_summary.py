@@ -84,7 +84,7 @@ def test_undefined_metrics_are_left_out_of_the_mean_and_null_if_nobody_has_them(
     assert find_worst_twin({"a": {"test": {}}}, CLASSIFICATION_METRICS.leading) is None
 
 
-def test_the_control_is_compared_pairwise_by_student_t():
+def test_the_local_baseline_is_compared_pairwise_by_student_t():
     content = document(local_baseline=summed(exchange=False))
     other = {
         name: twin["test"]["accuracy"] for name, twin in document(exchange=False)["twins"].items()

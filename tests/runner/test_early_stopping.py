@@ -90,10 +90,10 @@ def play_with_stop(
                 swarm.start(run, [names], CheckpointStore(folder / "revival"), checkpoint),
                 scripted,
                 pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
-                pause_every=0.5 * run.terms.evaluate,  # the time of a fit
+                pause_every=0.5 * run.settings.evaluate,  # the time of a fit
                 saved=checkpoint.contents if checkpoint else None,
             )
-            stopping = EarlyStopping(STOP, run.terms)
+            stopping = EarlyStopping(STOP, run.settings)
             for event in events:
                 stopping(event)
         for event in conductor:

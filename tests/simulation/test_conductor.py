@@ -280,7 +280,7 @@ def test_a_scripted_crash_is_no_degradation_and_everybody_finishes(
     assert [
         (event.twin, event.rounds)
         for event in sorted(outcome.of(facts.TwinDone), key=lambda event: event.twin)
-    ] == [(name, 10) for name in run.terms.everyone]
+    ] == [(name, 10) for name in run.settings.everyone]
 
 
 def test_messages_from_before_a_crash_are_refused_once_the_new_incarnation_was_heard(
@@ -323,7 +323,7 @@ def test_who_dies_is_revived_and_the_run_is_degraded(
     assert crashed == {"ct-03": 1, "ct-04": 1, "ct-07": 2}
     assert Counter(event.twin for event in outcome.of(facts.Revived)) == crashed
     assert {(event.twin, event.rounds) for event in outcome.of(facts.TwinDone)} == {
-        (name, 10) for name in run.terms.everyone
+        (name, 10) for name in run.settings.everyone
     }
     assert len([why for why in outcome.degraded if "died" in why]) == 4
     times = [event.t for event in outcome.events]
@@ -340,7 +340,7 @@ def test_who_dies_again_and_again_is_lost_and_the_others_finish(pace: Any, tmp_p
     assert [(event.twin, event.reason) for event in outcome.of(facts.TwinLost)] == [
         ("ct-03", "it died again and again")
     ]
-    assert {event.twin for event in outcome.of(facts.TwinDone)} == set(run.terms.everyone) - {
+    assert {event.twin for event in outcome.of(facts.TwinDone)} == set(run.settings.everyone) - {
         "ct-03"
     }
     assert "ct-03" not in outcome.vectors

@@ -70,7 +70,7 @@ def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_
 
 @pytest.mark.parametrize(
     "run",
-    [felt(), felt(mirror=ward(arrivals=None, troubles=UPGRADED)), felt(pace=Asynchronous())],
+    [felt(), felt(device_link=ward(arrivals=None, troubles=UPGRADED)), felt(pace=Asynchronous())],
     ids=["repaired", "upgraded", "asynchronous"],
 )
 def test_devices_and_arriving_studies_continue_too(run: Toy, tmp_path: Path) -> None:

@@ -43,9 +43,9 @@ def test_centred_clipping_limits_an_outlier_around_the_last_merge(centred_clippi
     assert first.vector.tolist() == [0.25 * 3, 0.25 * (4 + 4)]
     assert influence["near"] == 0.25
     assert 0 < influence["far"] < 1e-29
-    # fitted in between: the centre is still the last merge, (0.75, 2)
-    fitted = replace(first, vector=np.array([1.75, 2], np.float32))
-    second, _ = policy.merge(fitted, [make_update("far", 0.75, 1002)])
+    # trained in between: the centre is still the last merge, (0.75, 2)
+    trained = replace(first, vector=np.array([1.75, 2], np.float32))
+    second, _ = policy.merge(trained, [make_update("far", 0.75, 1002)])
     assert second.vector.tolist() == [1.75 - 0.25, 2 + 0.25 * 5]
 
 

@@ -41,9 +41,9 @@ def copies(draw: st.DrawFn) -> SharedModel:
 
 @st.composite
 def scenes(draw: st.DrawFn) -> tuple[SharedModel, list[WeightedUpdate]]:
-    """An own copy and what was heard, with weights that leave the twin a share.
+    """An own copy and what was received, with weights that leave the twin a share.
 
-    One sender may be heard of several rounds.
+    One sender may have updates of several rounds.
     """
     keys = draw(
         st.lists(
@@ -55,11 +55,11 @@ def scenes(draw: st.DrawFn) -> tuple[SharedModel, list[WeightedUpdate]]:
         )
     )
     weights = [draw(st.floats(0, 1)) / (len(keys) + 1) for _ in keys]
-    heard = [
+    received = [
         WeightedUpdate(sender, round, draw(copies()), weight, draw(st.integers(1, 99)), staleness)
         for (sender, round, staleness), weight in zip(keys, weights, strict=True)
     ]
-    return draw(copies()), heard
+    return draw(copies()), received
 
 
 def make_updates(*others: SharedModel, weight: float = 0.25) -> list[WeightedUpdate]:
@@ -73,7 +73,7 @@ def vector(*values: float) -> Vector:
 @every
 @calm
 @given(scene=scenes(), data=st.data())
-def test_the_order_of_what_was_heard_changes_no_bit(
+def test_the_order_of_what_was_received_changes_no_bit(
     policy: Aggregator, scene: tuple[SharedModel, list[WeightedUpdate]], data: st.DataObject
 ) -> None:
     own, updates = scene
@@ -105,7 +105,7 @@ def test_a_merge_stays_within_what_was_given_and_changes_none_of_it(
 @every
 @calm
 @given(own=copies())
-def test_nothing_heard_is_no_change(policy: Aggregator, own: SharedModel) -> None:
+def test_nothing_received_is_no_change(policy: Aggregator, own: SharedModel) -> None:
     merged, weights = policy.merge(own, [])
     assert (merged.vector == own.vector).all()
     assert (merged.age, merged.mass, weights) == (own.age, own.mass, {})
@@ -183,7 +183,7 @@ def test_push_sum_sums_masses_and_products() -> None:
     assert weights == {"t0": 0.125, "t1": 0.625}
 
 
-def test_push_sum_weighs_a_sender_heard_twice_by_both() -> None:
+def test_push_sum_weighs_a_sender_of_two_updates_by_both() -> None:
     twice = [
         WeightedUpdate("a", round, SharedModel(vector(1.0), mass=0.5), 0.0, 1, 0.0)
         for round in (1, 2)

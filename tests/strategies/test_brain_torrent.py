@@ -137,7 +137,7 @@ def test_messages_do_overtake_each_other_in_that_run_so_that_another_merge_takes
     tmp_path: Path,
 ) -> None:
     outcome = play(
-        replace(brain(), terms=replace(brain().terms, aggregator=WeightedMean())), tmp_path
+        replace(brain(), settings=replace(brain().settings, aggregator=WeightedMean())), tmp_path
     )
     assert any(
         row != sorted(set(row)) for senders in taken(outcome).values() for row in senders.values()

@@ -133,7 +133,7 @@ def test_a_merge_whose_loss_is_not_a_number_is_refused_and_its_gain_is_told_as_u
 
 
 def test_several_updates_of_one_sender_are_tried_and_go_together() -> None:
-    """Under push-sum a sender may have been heard twice.
+    """Under push-sum a sender may have sent twice.
 
     Together these two bring nothing, each alone would.
     """
@@ -224,10 +224,10 @@ def test_collaborators_are_those_that_help_together(
     chosen = filter_updates(trial, aggregator, own, updates)
     assert {update.sender for update in chosen} == merged
     assert aggregator.merge(own, chosen)[0].vector == pytest.approx(result)
-    ledger = {entry["sender"]: entry for entry in trial.finish_decisions({})}
-    assert ledger["ct-a"]["gain"] == pytest.approx(1.0)
-    assert ledger["ct-c"]["reason"] == "no gain"
-    assert ledger["ct-b"]["reason"] == ("" if budget > 1 else "not among the best 1")
+    decisions = {entry["sender"]: entry for entry in trial.finish_decisions({})}
+    assert decisions["ct-a"]["gain"] == pytest.approx(1.0)
+    assert decisions["ct-c"]["reason"] == "no gain"
+    assert decisions["ct-b"]["reason"] == ("" if budget > 1 else "not among the best 1")
 
 
 def test_without_validation_data_all_collaborate() -> None:

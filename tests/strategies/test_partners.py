@@ -100,7 +100,7 @@ def test_a_new_neighbour_elsewhere_changes_nobody_elses_choice() -> None:
 
 
 @pytest.mark.parametrize("n", [2, 3, 8, 13, 16])
-def test_one_peer_exponential_hears_and_sends_once_per_round(n: int) -> None:
+def test_one_peer_exponential_receives_and_sends_once_per_round(n: int) -> None:
     names = NAMES[:n]
     for round in range(9):
         chosen = [

@@ -106,10 +106,12 @@ def test_moving_all_models_moves_the_result(name: str) -> None:
 
 
 @every
-@pytest.mark.parametrize("lie", [1e9, 3e38])
-def test_two_huge_lies_of_six_move_no_further_than_honest_models(name: str, lie: float) -> None:
+@pytest.mark.parametrize("forged", [1e9, 3e38])
+def test_two_huge_attacks_of_six_move_no_further_than_honest_models(
+    name: str, forged: float
+) -> None:
     rows, honest = CLOUD.copy(), CLOUD[:5]
-    rows[5:] = lie
+    rows[5:] = forged
     merged, weights = merge(make_rule(name), rows)
     spread = np.linalg.norm(honest - honest.mean(axis=0), axis=1).max()
     assert np.linalg.norm(merged - honest.mean(axis=0)) < spread
@@ -137,7 +139,7 @@ def test_a_gate_tries_single_updates_although_the_rule_would_merge_none() -> Non
 
 
 @pytest.mark.parametrize("name", SYMMETRIC)
-def test_one_lying_upload_does_not_ruin_the_cloud(name: str) -> None:
+def test_one_byzantine_upload_does_not_ruin_the_cloud(name: str) -> None:
     rows = np.random.default_rng(1).standard_normal((6, LAYOUT.size)).astype(np.float32)
     uploads = {f"t{k}": Upload(row, ((0, LAYOUT.size),), 10) for k, row in enumerate(rows)}
     uploads["t0"] = replace(uploads["t0"], values=rows[0] + 1e6, samples=10**9)

@@ -35,12 +35,12 @@ VIEW = View("receiver", 3, ((0, 5),), MEMBERS)
 VALUES = np.random.default_rng(1).standard_normal((4, 2 * STREAM_CHUNK + 7)).astype(np.float32)
 
 
-def mask(member: int, view: View = VIEW) -> Words:
+def pad(member: int, view: View = VIEW) -> Words:
     return pad_values(VALUES[member], view, KEYS.get_keys(NAMES[member]))
 
 
-def test_the_masked_sum_is_the_fixed_point_sum_bit_for_bit() -> None:
-    total = np.sum([mask(k) for k in range(4)], axis=0)
+def test_the_padded_sum_is_the_fixed_point_sum_bit_for_bit() -> None:
+    total = np.sum([pad(k) for k in range(4)], axis=0)
     plain = [encode_fixed_point(v, m.weight) for v, m in zip(VALUES, MEMBERS, strict=True)]
     assert np.array_equal(total, np.sum(plain, axis=0))
     decoded = decode_sum(total)
@@ -52,11 +52,11 @@ def test_the_masked_sum_is_the_fixed_point_sum_bit_for_bit() -> None:
         assert abs(decoded[k] - exact) <= 4 * 2.0**-33
 
 
-def test_every_word_is_masked_and_no_stream_repeats() -> None:
-    stream = mask(0) - encode_fixed_point(VALUES[0], MEMBERS[0].weight)
+def test_every_word_is_padded_and_no_stream_repeats() -> None:
+    stream = pad(0) - encode_fixed_point(VALUES[0], MEMBERS[0].weight)
     assert len(np.unique(stream)) == len(stream)
     assert abs(np.unpackbits(stream.view(np.uint8)).mean() - 0.5) < 0.005
-    assert abs(np.corrcoef(mask(0)[:-1].view(np.int64), VALUES[0])[0, 1]) < 0.04  # 7 sigma
+    assert abs(np.corrcoef(pad(0)[:-1].view(np.int64), VALUES[0])[0, 1]) < 0.04  # 7 sigma
 
 
 @pytest.mark.parametrize(
@@ -69,13 +69,13 @@ def test_every_word_is_masked_and_no_stream_repeats() -> None:
         replace(VIEW, members=(*MEMBERS[:3], replace(MEMBERS[3], nonce=bytes(16)))),
     ],
 )
-def test_masks_of_another_view_are_unrelated(other: View) -> None:
-    assert not (mask(0) == mask(0, other)).any()
-    assert decode_sum(np.sum([mask(0, other), mask(1), mask(2), mask(3)], axis=0)) is None
+def test_pads_of_another_view_are_unrelated(other: View) -> None:
+    assert not (pad(0) == pad(0, other)).any()
+    assert decode_sum(np.sum([pad(0, other), pad(1), pad(2), pad(3)], axis=0)) is None
 
 
-def test_a_sum_without_one_member_stays_masked() -> None:
-    assert decode_sum(np.sum([mask(0), mask(1), mask(2)], axis=0)) is None
+def test_a_sum_without_one_member_stays_padded() -> None:
+    assert decode_sum(np.sum([pad(0), pad(1), pad(2)], axis=0)) is None
 
 
 def test_the_largest_values_do_not_wrap_and_larger_ones_do_not_fit() -> None:

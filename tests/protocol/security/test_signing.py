@@ -73,7 +73,7 @@ def test_a_witness_confirms_a_round_unless_it_is_the_sender_the_cloud_or_forged(
             confirm(false)
 
 
-def test_only_its_receiver_opens_a_sealed_message() -> None:
+def test_only_its_receiver_opens_an_encrypted_message() -> None:
     message = signer("ct-02").sign(header(), PAYLOAD)
     encrypted = signer("ct-02").cipher.encrypt(message, "ct-01")
     wire = encrypted.head + encrypted.payload.tobytes() + encrypted.signature

@@ -47,18 +47,18 @@ def scale_tensor(name: str, factor: float) -> Vector:
 
 @pytest.mark.parametrize("own", [OWN, None])
 @pytest.mark.parametrize(
-    "lie",
+    "forged",
     [-OWN, draw(9), 0 * OWN, 30 * OWN, 1e37 * OWN, scale_tensor("variance", 1e4)],
     ids=["inverted", "noise", "zero", "large", "overflowing", "statistics"],
 )
 def test_two_attackers_of_six_are_refused_by_a_twin_and_by_the_cloud(
-    lie: Vector, own: Vector | None
+    forged: Vector, own: Vector | None
 ) -> None:
-    reasons = update_filter(*HONEST, lie, lie, own=own, initial=None)
+    reasons = update_filter(*HONEST, forged, forged, own=own, initial=None)
     assert [bool(reason) for reason in reasons] == [False] * 4 + [True] * 2
 
 
-def test_each_kind_of_lie_has_its_reason_in_any_order() -> None:
+def test_each_kind_of_attack_has_its_reason_in_any_order() -> None:
     expected = {0: INVERTED, 1: OUTLYING, 2: TOO_LARGE}
     models = [-OWN, draw(9), 30 * OWN, *HONEST]
     for order in itertools.islice(itertools.permutations(range(7)), 0, None, 211):

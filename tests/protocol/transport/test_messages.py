@@ -290,13 +290,13 @@ def test_a_message_without_an_update_is_believed_with_quality_0_only() -> None:
         sent(bytes(8), device_status=silent, sha256=hash_payload(np.zeros(8, np.uint8))) == "E413"
     )
     assert sent(b"", device_status=silent, ranges=WHOLE) == "E414"
-    heard = mailbox().accept(
+    received = mailbox().accept(
         wrapped(msgpack.packb(header_to_dict(header()) | about | {"device_status": silent}), 0),
         memoryview(b""),
         5.0,
     )
-    assert heard.header.withheld
-    assert len(heard.payload.values) == 0
+    assert received.header.withheld
+    assert len(received.payload.values) == 0
 
 
 def test_part_of_the_tensors_can_travel() -> None:
@@ -443,7 +443,7 @@ def test_a_payload_hashed_in_this_process_is_not_hashed_again_and_any_other_is()
     run = toy(Ring(names=("a", "b")).build(1), rounds=1)
     sender = run("a")
     sender.begin(0.0)
-    sender.advance(1e9)  # a fit has begun
+    sender.advance(1e9)  # training has begun
     (parcel,) = sender.advance(1e9).messages
     assert parcel.payload is not None
     assert parcel.payload_hash == hash_payload(parcel.payload)

@@ -92,7 +92,7 @@ def test_the_totals_are_the_sums_of_the_edges_and_of_what_was_told(gated: Outcom
     assert json.dumps(gains)
 
 
-def test_without_a_gate_there_is_no_ledger_and_no_section(tmp_path: Path) -> None:
+def test_without_a_gate_there_are_no_exchange_gains_and_no_section(tmp_path: Path) -> None:
     plain = play(run(None), tmp_path / "run")
     plain.events = [make_planned_event(None), *plain.events]
     assert "exchange_gains" not in summarize_outcome(plain)

@@ -14,7 +14,7 @@ def read_console(view, stream, **options):
     return stream.getvalue().splitlines()
 
 
-def test_one_line_per_round_of_the_swarm_and_one_per_incident():
+def test_one_line_per_round_of_the_run_and_one_per_incident():
     stream = io.StringIO()
     lines = read_console(PlainDisplay(stream, now=lambda: 0.0), stream)
     rounds = [

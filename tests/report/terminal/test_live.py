@@ -42,7 +42,7 @@ def fed(until=None, **options):
 @pytest.mark.parametrize("width", [60, 72, 80, 100, 120, 200])
 @pytest.mark.parametrize("height", [12, 24, 50])
 @pytest.mark.parametrize("until", [0.0, 30.0, 99.0, None])
-def test_every_frame_fits_the_terminal(width, height, until):
+def test_every_screen_fits_the_terminal(width, height, until):
     live = fed(until)
     live.show_dashboard_url("http://127.0.0.1:8265")
     lines = screen(live, width, height)

@@ -165,7 +165,7 @@ def test_the_weights_of_a_ledger_are_those_of_the_merge(
     setting: Callable[[Any], Toy], gate: Any, tmp_path: Path
 ) -> None:
     made = setting(gate)
-    if gate.can_reject and made.terms.aggregator.requires_every_update:
+    if gate.can_reject and made.settings.aggregator.requires_every_update:
         pytest.skip("push-sum refuses nothing")
     outcome = play(made, tmp_path)
     merged = {(event.twin, event.round, event.t): event for event in outcome.of(events.Merged)}
@@ -195,7 +195,9 @@ def test_the_weights_of_a_ledger_are_those_of_the_merge(
 def test_a_run_with_a_gate_is_the_same_in_any_order(
     setting: Callable[[Any], Toy], tmp_path: Path
 ) -> None:
-    gate = MeasuringGate() if setting(None).terms.aggregator.requires_every_update else GainGate()
+    gate = (
+        MeasuringGate() if setting(None).settings.aggregator.requires_every_update else GainGate()
+    )
     one, other = (
         play(setting(gate), tmp_path / "a", shuffle=1),
         play(setting(gate), tmp_path / "b", shuffle=2),
@@ -298,7 +300,7 @@ def test_an_answer_of_the_cloud_may_be_refused_and_is_not_missed(tmp_path: Path)
 
 def clinic(gate: Any, **more: Any) -> Toy:
     made = run(gate, rounds=3, topology=Ring(twins=5).build(1), **more)
-    return Clinic(made.terms, made.world, made.rate, made.speeds, made.task, made.mirror)
+    return Clinic(made.settings, made.world, made.rate, made.speeds, made.task, made.device_link)
 
 
 def test_what_a_gate_measures_takes_a_third_of_a_training_samples_time_and_watching_none(

@@ -109,7 +109,7 @@ def test_no_message_holds_any_entry_of_a_private_model(transfer: Transfer, tmp_p
         header = read_message_header(
             message.head,
             message.payload.data,
-            run.terms.message_expectation(message.receiver, layout),
+            run.settings.message_expectation(message.receiver, layout),
         )
         assert header.ranges[0][0] >= MODEL.layout.size
         assert message.payload.nbytes == 4 * sum(stop - start for start, stop in header.ranges)

@@ -214,7 +214,7 @@ class Falls(Pull):
 def test_in_a_run_only_the_fallen_twin_is_flagged_and_every_order_tells_the_same(
     tmp_path: Path,
 ) -> None:
-    run = toy(Ring(twins=4).build(1), rounds=12, mirror=Ward(day_s=0.5), task=Falls, rate=0.2)
+    run = toy(Ring(twins=4).build(1), rounds=12, device_link=Ward(day_s=0.5), task=Falls, rate=0.2)
     outcome = play(run, tmp_path)
     told = [
         (event.twin, entry["data"]["up"])

@@ -160,7 +160,7 @@ def test_an_actor_gets_only_its_own_private_keys_and_sealed_messages_give_the_sa
 ) -> None:
     incidents = [Crash("ct-02", 1.57, 0.7)]
     run = toy(FOUR, rounds=5, task=Large, pace=Synchronous(4.0), incidents=incidents)
-    encrypted = TellsItsKeys(replace(run.terms, encrypt=True), run.world, task=Large)
+    encrypted = TellsItsKeys(replace(run.settings, encrypt=True), run.world, task=Large)
     outcome = conduct(encrypted, swarm, tmp_path, crews=[["ct-01"], ["ct-02"], ["ct-03", "ct-04"]])
     held = [ready.scanner["keys"] for ready in outcome.of(events.TwinReady)]
     assert held == ["ct-01", "ct-02", "ct-03 ct-04", "ct-03 ct-04"]
@@ -391,8 +391,8 @@ class Stillborn:
     flag: Path | None = None
 
     @property
-    def terms(self) -> ProtocolSettings:
-        return self.toy.terms
+    def settings(self) -> ProtocolSettings:
+        return self.toy.settings
 
     @property
     def world(self) -> World:

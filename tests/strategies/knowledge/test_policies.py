@@ -256,7 +256,7 @@ def apart(model: Model, student: Vector, teacher: Vector) -> float:
 @pytest.mark.parametrize(
     "policy", [Distil(), Distil(teachers="losses"), Distil(weight=2, temperature=1)], ids=repr
 )
-def test_distillation_brings_the_model_nearer_to_its_tutor_than_learning_alone(
+def test_distillation_brings_the_model_nearer_to_its_tutor_than_local_training(
     policy: DistillationPolicy, pair: tuple[Model, Model]
 ) -> None:
     one, other = vector_of(1), vector_of(2)
@@ -349,7 +349,7 @@ def test_layers_are_alike_up_to_the_first_that_differs_in_a_bit(pair: tuple[Mode
     ] == [min(frozen, 2) for frozen in range(layout.depth)]
 
 
-def test_what_a_fit_costs_in_company() -> None:
+def test_what_training_costs_with_teachers() -> None:
     assert [Mutual().relative_cost(tutors) for tutors in (0, 1, 3)] == [1, 2, 2]
     assert Distil().relative_cost(0) == Similar().relative_cost(0) == 1
     assert Distil().relative_cost(3) == pytest.approx(2)

@@ -97,7 +97,7 @@ def rounds(
     count: int,
     absent: dict[int, set[str]] | None = None,
 ) -> tuple[CoordinatorReply, dict[str, Vector]]:
-    """Fit and answer `count` times, without a network.
+    """Train and answer `count` times, without a network.
 
     Each twin takes the model that explains its own points best.
     """
@@ -106,11 +106,11 @@ def rounds(
     memory: CoordinatorMemory = {}
     for round in range(count):
         here = sorted(set(tasks) - (absent or {}).get(round, set()))
-        fits = {
+        trained = {
             name: tasks[name].train_locally(models[name], round, None, None).vector for name in here
         }
         uploads = {
-            name: Upload(fits[name], ((0, LINE.size),), tasks[name].samples, chosen[name])
+            name: Upload(trained[name], ((0, LINE.size),), tasks[name].samples, chosen[name])
             for name in here
         }
         reply = coordinator.aggregate(uploads, LINE, memory)
