@@ -444,7 +444,7 @@ def test_a_payload_hashed_in_this_process_is_not_hashed_again_and_any_other_is()
     sender = run("a")
     sender.begin(0.0)
     sender.advance(1e9)  # training has begun
-    (parcel,) = sender.advance(1e9).messages
+    (parcel,) = sender.advance(1e9).envelopes
     assert parcel.payload is not None
     assert parcel.payload_hash == hash_payload(parcel.payload)
     flipped = parcel.payload.copy()
