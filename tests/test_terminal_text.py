@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import io
+import re
 from collections.abc import Mapping
 from dataclasses import fields, replace
 from pathlib import Path
@@ -97,9 +98,10 @@ def test_escaping_twice_changes_nothing_more() -> None:
 def test_nothing_is_printed_in_another_way() -> None:
     """Only fixed texts may be given to `print`, and only one module may make consoles."""
     for path in PACKAGE.rglob("*.py"):
-        if path.name in ("terminal_text.py",):
+        text = path.read_text(encoding="utf-8")
+        if path.name == "terminal_text.py" or not re.search(r"print|echo|Console", text):
             continue
-        for call in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        for call in ast.walk(ast.parse(text)):
             if isinstance(call, ast.Call):
                 name = ast.unparse(call.func)
                 fixed = all(isinstance(item, ast.Constant) for item in call.args)

@@ -33,6 +33,7 @@ from p2pftl.world.incidents import Outage, Partition
 from p2pftl.world.links import Link
 from p2pftl.world.topologies import Complete, Ring
 from p2pftl.world.topology import CLOUD
+from tests.cases import cross
 from tests.fuzzing.fuzz import NORM_LAYOUT, NormTask
 from tests.toys import Outcome, Toy, play, storm, toy
 
@@ -146,9 +147,11 @@ def test_one_attacker_makes_nobody_skip_a_round(
     assert {sender for sender, _ in list_accusations(outcome)} <= {ATTACKER}
 
 
-@pytest.mark.parametrize("topology", [Complete(twins=6), Ring(twins=6)])
-@pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
-@pytest.mark.parametrize("attackers", [2, 3])
+@cross(
+    topology={"complete": Complete(twins=6), "ring": Ring(twins=6)},
+    cloud={"no cloud": None, "cloud": WITH_CLOUD},
+    attackers={"two": 2, "three": 3},
+)
 def test_as_many_attackers_as_witnesses_make_nobody_skip_a_round(
     play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, attackers: int
 ) -> None:

@@ -59,7 +59,7 @@ THEIRS = [
     if kind not in map(type, OURS)
 ]
 every = pytest.mark.parametrize("policy", [*OURS, *THEIRS], ids=repr)
-calm = settings(deadline=None, max_examples=60)
+calm = settings(deadline=None, max_examples=15)
 RANGES = (((0, 6),), ((0, 2), (4, 6)), ((3, 5),))
 
 

@@ -35,6 +35,7 @@ from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.synthetic.study_stream import LEARNING_PARTS, Arrivals, StudyArchive
 from p2pftl.world.incidents import Crash
 from p2pftl.world.topologies import Complete, Ring
+from tests.cases import cross
 from tests.history import check_history
 from tests.toys import Grey, Judged, Outcome, Pull, Toy, Ward, play, toy
 
@@ -223,12 +224,14 @@ def test_nothing_of_a_withheld_round_reaches_the_cloud(pace: Any, tmp_path: Path
     assert not withheld & rounds_of(select_events(outcome, facts.CloudMissed))
 
 
-@pytest.mark.parametrize(
-    "mixing",
-    [Metropolis(), Similarity(), Similarity(by_quality=False)],
-    ids=["metropolis", "similarity", "no quality"],
+@cross(
+    mixing={
+        "metropolis": Metropolis(),
+        "similarity": Similarity(),
+        "no quality": Similarity(by_quality=False),
+    },
+    pace={"synchronous": Synchronous(5.0), "asynchronous": Asynchronous()},
 )
-@PACES
 def test_under_every_mixing_and_pace_the_history_is_possible_and_repeats(
     mixing: Any, pace: Any, tmp_path: Path
 ) -> None:

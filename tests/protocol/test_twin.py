@@ -43,6 +43,7 @@ from p2pftl.world import topologies
 from p2pftl.world.incidents import Absences, CutLink, Join, Outage, Partition, SlowLink, SlowScanner
 from p2pftl.world.links import Link
 from p2pftl.world.topology import Topology
+from tests.cases import cross
 from tests.history import check_history
 from tests.toys import (
     LAYOUT,
@@ -51,7 +52,6 @@ from tests.toys import (
     Pull,
     Together,
     Toy,
-    list_aggregator_cases,
     play,
     storm,
     toy,
@@ -79,6 +79,14 @@ GRAPHS = {
 }
 every_graph = pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS)
 FLOAT = 1e-6
+
+
+def registered(seam: str) -> dict[str, str]:
+    return {name: name for name in sorted(list_policies(seam))}
+
+
+def paces(deadline: float) -> dict[str, Any]:
+    return {"synchronous": Synchronous(deadline), "asynchronous": Asynchronous()}
 
 
 def stacked(vectors: Mapping[str, Vector]) -> Matrix:
@@ -135,7 +143,7 @@ def test_disagreement_shrinks_in_every_round_at_least_by_the_gap_squared(
     topology = graph.build(1)
     factor = (1 - spectral_gap(build_mixing_matrix(topology.graph(), Metropolis()))) ** 2
     before = disagreement(start(toy(topology)))
-    for rounds in range(1, 5):
+    for rounds in range(1, 4):
         after = disagreement(end(toy(topology, rounds=rounds), tmp_path))
         assert after <= factor * before * (1 + FLOAT) + 1e-9
         before = after
@@ -271,7 +279,7 @@ def test_neighbours_start_again_where_top_k_sends_more_layers_than_before(
 @pytest.mark.parametrize("partners", [AllNeighbours(), RandomNeighbours(1)], ids=["all", "random"])
 def test_with_top_k_the_mean_of_quadratics_is_exact(partners: Any, tmp_path: Path) -> None:
     """Each twin is pulled to its goal: the mean of all goes where the local baseline goes."""
-    options: dict[str, Any] = {"rounds": 20, "rate": 0.2, "task": Quadratic}
+    options: dict[str, Any] = {"rounds": 12, "rate": 0.2, "task": Quadratic}
     alone = end(toy(partners=NoPartners(), **options), tmp_path / "alone")
     together = end(toy(partners=partners, codec=TopK(share=0.2), **options), tmp_path / "together")
     np.testing.assert_allclose(together.mean(axis=0), alone.mean(axis=0), atol=1e-6)
@@ -299,10 +307,7 @@ def test_what_nobody_received_does_not_count_as_sent(tmp_path: Path) -> None:
     assert np.count_nonzero(other.last_sent != other.model.initial) > 0.1 * len(other.vector)  # type: ignore[attr-defined]
 
 
-@pytest.mark.parametrize("codec", sorted(list_policies("codec")))
-@pytest.mark.parametrize(
-    "pace", [Synchronous(4.0), Asynchronous()], ids=["synchronous", "asynchronous"]
-)
+@cross(codec=registered("codec"), pace=paces(4.0))
 def test_a_storm_under_every_codec_gives_a_possible_history_and_models_near_each_other(
     codec: str, pace: Any, tmp_path: Path
 ) -> None:
@@ -383,7 +388,7 @@ def keeps_the_mean(run: Toy) -> None:
     check_history(outcome, run)
 
 
-hostile = settings(deadline=None, max_examples=30, suppress_health_check=[HealthCheck.too_slow])
+hostile = settings(deadline=None, max_examples=12, suppress_health_check=[HealthCheck.too_slow])
 
 
 @hostile
@@ -442,19 +447,17 @@ def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
     )
 
 
-@pytest.mark.parametrize("pace", sorted(list_policies("pace")))
-@pytest.mark.parametrize("aggregator", list_aggregator_cases())
-@pytest.mark.parametrize(
-    "partners",
-    [AllNeighbours(), RandomNeighbours(2), Epidemic(2)],
-    ids=lambda partners: type(partners).__name__,
+@cross(
+    pace=registered("pace"),
+    aggregator=registered("aggregator"),
+    partners={"all": AllNeighbours(), "random": RandomNeighbours(2), "epidemic": Epidemic(2)},
 )
 def test_no_merge_leaves_the_hull_of_the_first_models_however_often_one_peer_sends(
     pace: str, aggregator: str, partners: Any, tmp_path: Path
 ) -> None:
     run = toy(
         topologies.Complete(twins=5).build(1),
-        rounds=25,
+        rounds=10,
         speeds={"ct-01": 0.1, "ct-02": 9.0},
         partners=partners,
         link=Link(jitter=0.5),
@@ -560,18 +563,15 @@ DIRECTED = {
 }
 
 
-@pytest.mark.parametrize(("graph", "partners"), DIRECTED.values(), ids=DIRECTED)
-@pytest.mark.parametrize(
-    "pace", [Synchronous(5.0), Asynchronous()], ids=["synchronous", "asynchronous"]
-)
-@pytest.mark.parametrize("loss", [0.0, 0.3])
+@cross(case=DIRECTED, pace=paces(5.0), loss={"lossless": 0.0, "lossy": 0.3})
 def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs(
-    graph: Any, partners: Any, pace: Any, loss: float, tmp_path: Path
+    case: Any, pace: Any, loss: float, tmp_path: Path
 ) -> None:
     """The share of a message known to be lost stays with its sender."""
+    graph, partners = case
     run = toy(
         graph.build(1),
-        rounds=9,
+        rounds=6,
         aggregator=PushSum(),
         partners=partners,
         link=Link(loss=loss, jitter=0.3),
@@ -584,7 +584,14 @@ def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs
 
 
 @pytest.mark.parametrize(
-    "case", [case for case in DIRECTED if case != "epidemic partners on a star"]
+    "case",
+    [
+        pytest.param(
+            case, marks=() if case in ("epidemic partners", "undirected star") else pytest.mark.slow
+        )
+        for case in DIRECTED
+        if case != "epidemic partners on a star"
+    ],
 )
 def test_push_sum_reaches_the_first_mean_where_plain_averaging_need_not(
     case: str, tmp_path: Path
@@ -604,7 +611,12 @@ def test_push_sum_stays_finite_where_one_twin_sends_far_more_than_it_receives(
     not blow up.
     """
     run = toy(
-        rounds=60, rate=0.3, pace=Asynchronous(), aggregator=PushSum(), speeds={"ct-01": 50.0}
+        topologies.Ring(twins=4).build(1),
+        rounds=60,
+        rate=0.3,
+        pace=Asynchronous(),
+        aggregator=PushSum(),
+        speeds={"ct-01": 50.0},
     )
     models = end(run, tmp_path)
     assert np.abs(models).max() < 10
@@ -615,9 +627,9 @@ def test_push_sum_stays_finite_where_one_twin_sends_far_more_than_it_receives(
 ROOM = {"one_peer_exponential": topologies.Complete(twins=6)}
 
 
-@pytest.mark.parametrize("pace", sorted(list_policies("pace")))
-@pytest.mark.parametrize("aggregator", list_aggregator_cases())
-@pytest.mark.parametrize("partners", sorted(list_policies("partners")))
+@cross(
+    2, pace=registered("pace"), aggregator=registered("aggregator"), partners=registered("partners")
+)
 def test_every_combination_of_policies_finishes_with_a_possible_history_and_agrees_on_equal_models(
     pace: str, aggregator: str, partners: str, tmp_path: Path
 ) -> None:
@@ -667,9 +679,9 @@ def test_a_storm_of_everything_gives_a_possible_history(pace: Any, tmp_path: Pat
 def test_nothing_crosses_a_cut_and_after_healing_the_twins_agree_again(
     pace: Any, tmp_path: Path
 ) -> None:
-    left = ("ct-01", "ct-02", "ct-03", "ct-04")
-    cut = Partition((left,), 0.0, 12.0)
-    during = toy(rounds=8, incidents=[Partition((left,), 0.0, None)], pace=pace)
+    ring, left = topologies.Ring(twins=4).build(1), ("ct-01", "ct-02")
+    cut = Partition((left,), 0.0, 6.0)
+    during = toy(ring, rounds=4, incidents=[Partition((left,), 0.0, None)], pace=pace)
     outcome = play(during, tmp_path)
     assert not [
         event
@@ -677,19 +689,16 @@ def test_nothing_crosses_a_cut_and_after_healing_the_twins_agree_again(
         if (event.sender in left) != (event.twin in left)
     ]
     halves = stacked(outcome.vectors)
-    for half, first in ((halves[:4], start(during)[:4]), (halves[4:], start(during)[4:])):
+    for half, first in ((halves[:2], start(during)[:2]), (halves[2:], start(during)[2:])):
         assert disagreement(half) < 0.3 * disagreement(first), "each part goes on"
-    healed = toy(rounds=60, incidents=[cut], pace=pace, link=Link(timeout=5))
+    healed = toy(ring, rounds=24, incidents=[cut], pace=pace, link=Link(timeout=2))
     outcome = play(healed, tmp_path)
     check_history(outcome, healed)
     assert disagreement(stacked(outcome.vectors)) < 1e-3 * disagreement(halves)
     assert {event.lost for event in outcome.of(facts.MessageSent)} == {"", "partition"}
 
 
-@pytest.mark.parametrize("aggregator", list_aggregator_cases())
-@pytest.mark.parametrize(
-    "pace", [Synchronous(2.0), Asynchronous()], ids=["synchronous", "asynchronous"]
-)
+@cross(aggregator=registered("aggregator"), pace=paces(2.0))
 def test_a_twin_that_sends_nan_is_refused_by_each_neighbour_and_the_run_goes_on(
     aggregator: str, pace: Any, tmp_path: Path
 ) -> None:

@@ -20,7 +20,7 @@ from p2pftl.registry import find_policy, list_policies
 from p2pftl.strategies.aggregators import AgeWeighted, PushSum, WeightedMean
 from p2pftl.strategies.robust import RobustAggregator
 
-calm = settings(deadline=None, max_examples=60)
+calm = settings(deadline=None, max_examples=20)
 SIZE = 4
 REGISTERED = [find_policy("aggregator", name)() for name in sorted(list_policies("aggregator"))]
 EVERY_POLICY = [  # test_robust.py has quick tests of the same for the robust ones

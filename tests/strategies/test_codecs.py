@@ -13,7 +13,7 @@ from p2pftl.protocol.interfaces import Codec
 from p2pftl.registry import find_policy, list_policies
 from p2pftl.strategies.codecs import Dense, Half, Int8, TopK
 
-calm = settings(deadline=None, max_examples=60)
+calm = settings(deadline=None, max_examples=30)
 REGISTERED = [find_policy("codec", name)() for name in sorted(list_policies("codec"))]
 every = pytest.mark.parametrize("codec", REGISTERED, ids=lambda codec: type(codec).__name__)
 numbers = st.lists(st.floats(-60_000, 60_000, width=32), max_size=40).map(

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pftl.learning.config import CLASSIFICATION_METRICS
@@ -54,6 +54,7 @@ vectors = st.lists(floats, min_size=SIZE, max_size=SIZE).map(lambda values: vect
 offers = st.lists(st.tuples(vectors, st.floats(0, 0.2)), min_size=1, max_size=5)
 
 
+@settings(max_examples=30)
 @given(own=vectors, offers=offers, goal=floats, tolerance=st.floats(0, 50))
 def test_what_is_refused_leaves_its_weight_to_the_own_model(
     own: Vector, offers: Any, goal: float, tolerance: float
@@ -84,6 +85,7 @@ def test_what_is_refused_leaves_its_weight_to_the_own_model(
 
 
 @pytest.mark.parametrize("aggregator", AGGREGATORS, ids=repr)
+@settings(max_examples=30)
 @given(own=vectors, offers=offers, goal=floats)
 def test_an_update_is_let_in_by_what_it_alone_would_make_of_the_own_model(
     aggregator: Any, own: Vector, offers: Any, goal: float

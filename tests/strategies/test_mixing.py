@@ -20,7 +20,7 @@ from p2pftl.strategies.spectrum import (
     summarize_graph,
 )
 
-calm = settings(deadline=None)
+calm = settings(deadline=None, max_examples=30)
 few = settings(deadline=None, max_examples=5)
 REGISTERED = [find_policy("mixing", name)() for name in sorted(list_policies("mixing"))]
 

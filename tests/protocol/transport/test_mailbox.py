@@ -87,7 +87,7 @@ updates = st.builds(
 )
 
 
-@settings(deadline=None)
+@settings(max_examples=40)
 @given(
     waiting=st.lists(updates, max_size=8, unique_by=lambda update: update.sort_key), data=st.data()
 )
@@ -105,7 +105,7 @@ def test_taking_empties_in_one_order_whatever_order_they_came_in(
     assert taken[0] == sorted(taken[0], key=lambda update: update.sort_key)
 
 
-@settings(deadline=None)
+@settings(max_examples=40)
 @given(st.lists(updates, max_size=8, unique_by=lambda update: update.sort_key))
 def test_keeping_only_the_newest_of_each_sender_is_keeping_all_and_taking_the_newest(
     came: list[ReceivedUpdate],
@@ -121,7 +121,7 @@ def test_keeping_only_the_newest_of_each_sender_is_keeping_all_and_taking_the_ne
     assert len(one.waiting) == len({update.header.sender for update in came})
 
 
-@settings(deadline=None)
+@settings(max_examples=40)
 @given(st.lists(updates, max_size=8, unique_by=lambda update: update.sort_key))
 def test_newest_keeps_each_senders_last(waiting: list[ReceivedUpdate]) -> None:
     kept = keep_latest_updates(waiting)

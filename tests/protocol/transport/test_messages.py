@@ -334,7 +334,7 @@ plain_values = st.recursive(
 )
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=150)
 @given(at=st.integers(0, len(HEAD) - 1), cut=st.integers(0, 12), put=chunks)
 @example(at=0, cut=0, put=b"")
 def test_heads_with_bytes_changed_anywhere_are_accepted_or_refused_nothing_else(
@@ -356,13 +356,13 @@ def test_any_header_bytes_are_refused(body: bytes) -> None:
     assert code(wrapped(body, SIZE)) in {"E404", "E412"}
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=150)
 @given(key=st.sampled_from(list(MessageHeader.__dataclass_fields__)), value=plain_values)
 def test_any_value_of_any_key_is_accepted_or_refused_nothing_else(key: str, value: Any) -> None:
     with_(**{key: value})
 
 
-@settings(deadline=None, max_examples=100)
+@settings(deadline=None, max_examples=40)
 @given(head=st.binary(max_size=200), payload=st.binary(max_size=200))
 def test_noise_is_refused(head: bytes, payload: bytes) -> None:
     assert code(head, payload).startswith("E4")

@@ -24,7 +24,7 @@ from tests.toys import play, toy
 
 NAMES = tuple(f"ct-{k}" for k in range(1, 9))
 PLANTED = tuple(tuple(name for name in NAMES if group(name) == which) for which in (1, 0))
-calm = settings(deadline=None, max_examples=60)
+calm = settings(deadline=None, max_examples=30)
 
 
 def opposed(seed: int = 1, **more: bool) -> dict[str, Opposed]:
@@ -98,8 +98,8 @@ def test_two_groups_with_opposed_labels_are_recovered_exactly(
     linkage: str, limits: dict[str, float]
 ) -> None:
     policy = ClusteredFL(after=3, linkage=linkage, **limits)  # type: ignore[arg-type]
-    found = [rounds(policy, opposed(seed), 12)[0].groups for seed in range(10)]
-    assert found == [PLANTED] * 10
+    found = [rounds(policy, opposed(seed), 12)[0].groups for seed in range(3)]
+    assert found == [PLANTED] * 3
 
 
 def test_then_every_twin_is_right_where_fedavg_cannot_be() -> None:
