@@ -14,6 +14,7 @@ from p2pftl.compare.analysis.run_results import collect_run_result
 from p2pftl.compare.analysis.table import ComparisonResults
 from p2pftl.compare.output.html_report import ComparisonInfo, render_comparison_page
 from p2pftl.compare.run_matrix import Variant
+from p2pftl.errors import ScenarioError
 from p2pftl.events import Event
 from p2pftl.learning.calibration import CalibrationError
 from p2pftl.learning.metrics import compute_extra_metrics
@@ -159,19 +160,21 @@ def test_an_undefined_metric_is_none_whatever_a_policy_returns() -> None:
 
 
 @pytest.mark.parametrize(
-    ("more", "says"),
+    ("more", "code", "pattern"),
     [
-        ("metrics: [calibration_eror]\n", "did you mean calibration_error?"),
-        ("metrics: [calibration_error, calibration_error]\n", "listed twice"),
-        ("task: masked_images\nmetrics: [calibration_error]\n", "for classifiers"),
-        ("gate: {use: watch, metric: calibration_error}\n", "not measured"),
+        ("metrics: [calibration_eror]\n", "E126", "metrics.0 .*calibration_error"),
+        ("metrics: [calibration_error, calibration_error]\n", "E128", "metrics: .*twice"),
+        ("task: masked_images\nmetrics: [calibration_error]\n", "E128", "metrics: .*classifiers"),
+        ("gate: {use: watch, metric: calibration_error}\n", "E128", "gate.metric: "),
     ],
 )
-def test_a_metric_that_cannot_be_measured_is_refused(tmp_path: Path, more: str, says: str) -> None:
+def test_a_metric_that_cannot_be_measured_is_refused(
+    tmp_path: Path, more: str, code: str, pattern: str
+) -> None:
     file = tmp_path / "x.yaml"
     base = "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n"
     file.write_text(base + more)
-    with pytest.raises(Exception, match=says):
+    with pytest.raises(ScenarioError, match=f"^{code} .*{pattern}"):
         load_scenario(file)
 
 

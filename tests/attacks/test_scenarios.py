@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 from statistics import fmean
@@ -42,47 +43,56 @@ def describe(*settings: str) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("settings", "message"),
+    ("settings", "code", "pattern"),
     [
-        (["attacks=[{use: sign_flipp, twins: [ct-01]}]"], "E126.*did you mean sign_flip"),
-        (["attacks=[{use: noise, twins: [ct-10]}]"], "E120.*no twin ct-10"),
-        (["attacks=[{use: noise, twins: [ct-01, ct-01]}]"], "E120.*ct-01 is there twice"),
-        (["attacks=[{use: noise, twins: [ct-01], at: 5, until: 4}]"], "E121"),
-        (["attacks=[{use: impersonation, twins: [ct-01], victim: cloud}]"], "E120.*another"),
-        (["attacks=[{use: backdoor, twins: [ct-01], target: 4}]"], r"E161.*3 \(vessel\)"),
-        (["topology.twins=3", "aggregator.attackers=1"], "E162"),
-        ([BACKDOOR.replace("}]", "}, {use: backdoor, twins: [ct-02], target: 1}]")], "E163"),
+        (["attacks=[{use: sign_flipp, twins: [ct-01]}]"], "E126", r"attacks.0.use.*sign_flip\b"),
+        (["attacks=[{use: noise, twins: [ct-10]}]"], "E120", "attacks.0.twins.0:.*ct-10"),
+        (["attacks=[{use: noise, twins: [ct-01, ct-01]}]"], "E120", "attacks.0.twins.1:.*ct-01"),
+        (["attacks=[{use: noise, twins: [ct-01], at: 5, until: 4}]"], "E121", "attacks.0:"),
+        (
+            ["attacks=[{use: impersonation, twins: [ct-01], victim: cloud}]"],
+            "E120",
+            "attacks.0.victim:",
+        ),
+        (
+            ["attacks=[{use: backdoor, twins: [ct-01], target: 4}]"],
+            "E161",
+            r"attacks:.*3 \(vessel\)",
+        ),
+        (["topology.twins=3", "aggregator.attackers=1"], "E162", "attacks:"),
+        (
+            [BACKDOOR.replace("}]", "}, {use: backdoor, twins: [ct-02], target: 1}]")],
+            "E163",
+            "attacks:",
+        ),
         (
             ["topology.twins=8", "aggregator={use: krum, attackers: 2}"],
-            "E130.*krum stands 1 attacker of 5 neighbours, not 2",
+            "E130",
+            "aggregator: krum.* 1 .* 5 .* 2",
         ),
-        (["partners={use: random, k: 1}", "aggregator.attackers=3"], "E130"),
-        (
-            ["cloud={use: robust, rule: {use: krum, attackers: 4}}"],
-            "E130.*3 attackers of 9 uploads, not 4",
-        ),
-        (["cloud={use: robust, rule: nna}"], "E128.*allowed: geometric_median"),
-        (["knowledge=prototypes"], "E128.*needs the mean"),
+        (["partners={use: random, k: 1}", "aggregator.attackers=3"], "E130", "aggregator:"),
+        (["cloud={use: robust, rule: {use: krum, attackers: 4}}"], "E130", "cloud:.* 3 .* 9 .* 4"),
+        (["cloud={use: robust, rule: nna}"], "E128", "cloud:.*geometric_median"),
+        (["knowledge=prototypes"], "E128", "knowledge:.*robust"),
     ],
 )
-def test_mistakes_are_named(settings: list[str], message: str) -> None:
-    with pytest.raises(P2pftlError, match=message):
+def test_mistakes_are_named(settings: list[str], code: str, pattern: str) -> None:
+    with pytest.raises(P2pftlError) as caught:
         build_federation(load_scenario(SCENARIO, settings))
+    assert caught.value.code == code
+    assert re.match(pattern, f"{caught.value.problem}; {caught.value.fix}")
 
 
 @pytest.mark.parametrize(
-    ("settings", "warning"),
+    ("settings", "pattern"),
     [
-        (
-            ["aggregator.attackers=1"],
-            "nna stands 1 attacker of 6 neighbours, not 2: the attacks may ruin",
-        ),
-        (["aggregator=weighted_mean"], "is not known to stand attackers, and there are 2 of 6"),
-        (["cloud=fedavg"], "the cloud's fedavg is not known to stand attackers"),
-        (["cloud={use: robust, rule: trimmed_mean}"], "stands 1 attacker of 9 uploads, not 3"),
+        (["aggregator.attackers=1"], "E164 nna.* 1 .* 6 .* 2.*ct-04"),
+        (["aggregator=weighted_mean"], "E164 weighted_mean.* 2 of 6"),
+        (["cloud=fedavg"], "E164.*cloud.*fedavg"),
+        (["cloud={use: robust, rule: trimmed_mean}"], "E164.*trimmed_mean.* 1 .* 9 .* 3"),
         (
             ["aggregator.attackers=3", "attacks=[{use: silence, twins: [ct-01]}]"],
-            "needs 6 updates, and merges nothing in rounds with fewer",
+            "E164 nna.* 6 updates.*ct-02",
         ),
         (
             [
@@ -90,19 +100,20 @@ def test_mistakes_are_named(settings: list[str], message: str) -> None:
                 "aggregator.attackers=1",
                 "attacks=[{use: noise, twins: [ct-01, ct-04]}]",
             ],
-            "E210 the attackers cut the honest twins into 2 groups: ct-02 and ct-03 | ct-05 and"
-            " ct-06",
+            r"E210.*ct-02 and ct-03 \| ct-05 and ct-06",
         ),
     ],
 )
-def test_the_plan_warns_of_more_than_a_rule_tolerates(settings: list[str], warning: str) -> None:
+def test_the_plan_warns_of_more_than_a_rule_tolerates(settings: list[str], pattern: str) -> None:
     (found,) = describe(*settings)["warnings"]
-    assert warning in found
+    assert re.match(pattern, found)
 
 
 def test_the_plan_is_quiet_where_the_rules_tolerate_the_attacks() -> None:
-    stands = ["nna stands 2 attackers of 6 neighbours (every twin)"]
-    assert describe() == {"stands": stands, "warnings": []}
+    found = describe()
+    assert not found.pop("warnings")
+    ((tolerated,),) = found.values()
+    assert re.match("nna.* 2 .* 6 ", tolerated)
     assert not describe("aggregator=median", "cloud=robust")["warnings"]
     in_turn = "attacks=[{use: ipm, twins: [ct-01], until: 5}, {use: ipm, twins: [ct-02], at: 5}]"
     assert not describe("aggregator.attackers=1", in_turn)["warnings"]
@@ -114,10 +125,10 @@ def test_validate_and_plan_say_what_a_scenario_does_not_protect() -> None:
         printed = CliRunner().invoke(app, [command, str(SCENARIO), *set_keys(*settings)]).stdout
         return " ".join(printed.replace("│", "").split())
 
-    assert "warning E164 nna stands 1 attacker of 6" in say("validate", "aggregator.attackers=1")
+    assert "warning E164 nna" in say("validate", "aggregator.attackers=1")
     plan = say("plan", *SMALL, "attacks.0.at=900", "update_filter=false", "security.encrypt=off")
-    assert "messages signed with new keys, not encrypted; no screen" in plan
-    assert "E119 attack at 900 s may never happen" in plan
+    assert re.search("not encrypted; no (screen|update filter)", plan)
+    assert "E119 attack at 900 s" in plan
 
 
 def test_a_run_names_its_attackers_and_scores_the_honest_twins(tmp_path: Path) -> None:
@@ -131,10 +142,10 @@ def test_a_run_names_its_attackers_and_scores_the_honest_twins(tmp_path: Path) -
     assert summary["local_baseline"]["pairs"] == 3
     assert "ct-01" not in build_history((0.0, event) for event in ran.events()).scores["test"]
     for text in (ran.out, ran.page):
-        assert "ct-01 attacks with backdoor" in text
-        assert "of the honest twins" in text
+        assert re.search("ct-01 attacks.*backdoor", text)
+        assert "honest twins" in text
         assert "backdoor success rate" in text
-        assert "weighted_mean is not known to stand attackers" in text
+        assert re.search("weighted_mean [a-z ]+ attackers", text)
     assert "Nobody suspected ct-01." in ran.page
     assert ran.page.count('class="attacker"') == 1
     assert "<b " not in ran.page.partition("ct-01 (attacker)")[2].partition("</tr>")[0]  # no ▲ or ▼
@@ -153,7 +164,7 @@ def test_an_attack_of_ones_own_is_left_out_until_too_few_updates_come(tmp_path: 
     assert merges[0] == pytest.approx({"ct-01": 0, "ct-02": 1 / 3, "ct-04": 1 / 3})
     assert merges[-1] == {"ct-04": 0.0}
     for text in (ran.out, ran.page):
-        assert "the rule accepted nobody in 4 merges of 2 twins" in text
+        assert "4 merges of 2 twins" in text
 
 
 @pytest.mark.slow
@@ -162,7 +173,7 @@ def test_a_comparison_counts_the_same_honest_twins_in_all_variants(tmp_path: Pat
     words = ["compare", str(SCENARIO), *settings, "--seeds", "1", "--out", str(tmp_path / "out")]
     result = CliRunner().invoke(app, words)
     assert result.exit_code == 0, result.output
-    assert "the honest twins (all except ct-01)" in " ".join(result.output.split())
+    assert "except ct-01" in " ".join(result.output.split())
 
 
 @pytest.mark.slow

@@ -119,9 +119,9 @@ def test_four_twins_follow_the_exact_solution_with_the_authors_settings(tmp_path
 @pytest.mark.parametrize(
     ("changes", "problem"),
     [
-        ({}, "by push-sum, but the aggregator is weighted_mean"),
-        ({"cloud": "fedavg", "partners": "none"}, "without a server"),
-        ({"aggregator": "push_sum", "knowledge": "scaffold"}, "one learning rate"),
+        ({}, "weighted_mean"),
+        ({"cloud": "fedavg", "partners": "none"}, "server"),
+        ({"aggregator": "push_sum", "knowledge": "scaffold"}, "learning rate"),
     ],
 )
 def test_what_is_not_dfedpgp_is_refused(

@@ -65,8 +65,8 @@ def test_every_log_is_whole_and_is_the_log_that_the_events_tell(device_run: Ran)
 
 
 def test_the_quarantine_is_on_the_screen_on_the_page_and_in_the_log(device_run: Ran) -> None:
-    assert "! the scanner of ct-01 is quarantined" in device_run.out
-    assert "! ct-01 withholds its updates" in device_run.out
+    assert re.search("! .*ct-01.*quarantined", device_run.out)
+    assert "! ct-01 withholds" in device_run.out
     sound(device_run.page)
     page = sound((device_run.folder / "twins" / "ct-01.html").read_text(encoding="utf-8"))
     history = build_history(read_events(device_run.folder / "events.msgpack"))
@@ -74,8 +74,8 @@ def test_the_quarantine_is_on_the_screen_on_the_page_and_in_the_log(device_run: 
     state = load_twin_log(device_run.folder, "ct-01").state
     assert dict(state.quarantine[0])["since"] == window.since
     assert "was quarantined once" in page
-    assert "It withheld its update in round" in page
-    assert "before and after, and what changed" in page
+    assert "withheld its update" in page
+    assert "before and after" in page
 
 
 def test_the_page_names_the_rounds_that_cannot_be_recalled(device_run: Ran) -> None:

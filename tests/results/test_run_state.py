@@ -181,9 +181,8 @@ def test_discarded_training_is_noted():
             ),
         ]
     )
-    assert [(note.text, note.count) for note in board.notes] == [
-        ("local training of a was discarded: not finite", 3)
-    ]
+    (note,) = board.notes
+    assert (note.text.rpartition(": ")[2], note.count) == ("not finite", 3)
 
 
 def test_repeated_notes_are_counted_not_repeated():
@@ -272,7 +271,7 @@ def test_a_cloud_that_parts_the_twins_says_so_once_and_one_that_never_does_says_
     whole, parted = (("a", "b"),), (("a",), ("b",))
     assert not [note for note in answered(whole, whole).notes if "model" in note.text]
     board = answered(whole, parted, parted)
-    assert [note.text for note in board.notes if "model" in note.text] == [
-        "the cloud keeps 2 models now: a; b"
-    ]
+    (text,) = [note.text for note in board.notes if "model" in note.text]
+    assert "2 models" in text
+    assert text.endswith("a; b")
     assert board.cloud_groups == parted

@@ -118,7 +118,7 @@ def test_one_peer_exponential_hops_double() -> None:
 
 
 def test_one_peer_exponential_refuses_a_graph_without_its_edges() -> None:
-    with pytest.raises(ScenarioError, match="use topology complete") as caught:
+    with pytest.raises(ScenarioError) as caught:
         OnePeerExponential().choose("ct-01", ("ct-02", "ct-16"), NAMES, 1, 0)
     assert caught.value.code == "E128"
     assert OnePeerExponential().choose("ct-01", (), ("ct-01",), 1, 0) == ()

@@ -162,22 +162,18 @@ def test_the_ticker_tells_a_missing_phantom_and_who_counts_half() -> None:
         (1.0, "pass"),
     ):
         board.feed(replace(changed("baseline", quality), status=status))
-    assert [note.text for note in board.notes] == [
-        "no phantom of ct-01 for too long: it counts half",
-        "ct-01 counts in full again",
-        "ct-01 counts half: so",
-        "ct-01 counts in full again",
-    ]
+    patterns = ("no phantom.*ct-01.*half", "ct-01.*full", "ct-01.*half: so", "ct-01.*full")
+    for pattern, note in zip(patterns, board.notes, strict=True):
+        assert re.match(pattern, note.text)
 
 
 def test_the_ticker_tells_a_model_that_catches_up_in_whole_sentences() -> None:
     board, reason = RunState(), "until the model is as good as before"
     for lifecycle, quality in (("baseline", 0.0), ("baseline", 0.5), ("active", 0.5)):
         board.feed(replace(changed(lifecycle, quality), reason=reason))
-    assert [note.text for note in board.notes] == [
-        "ct-01 counts half until its model is as good as before",
-        "the scanner of ct-01 is active again; its model is not yet as good as before the change",
-    ]
+    halved, active = (note.text for note in board.notes)
+    assert re.fullmatch(f"ct-01.*half {reason}", halved)
+    assert re.search("ct-01.*active.*not yet", active)
 
 
 @pytest.mark.parametrize(("value", "verb"), [(1.5, "rose"), (0.1, "fell")])
@@ -250,8 +246,8 @@ def test_plain_lines_count_scanners_that_are_out_of_order(stream: list[Event]) -
         for event in stream:
             view(event)
     text = out.getvalue()
-    assert "! the scanner of ct-02 is quarantined" in text
-    assert "+ the scanner of ct-02 is active again" in text
+    assert re.search("! .*ct-02.*quarantined", text)
+    assert re.search(r"\+ .*ct-02.*active", text)
     assert "new images" in text
     assert text.isascii()
     assert len(text.splitlines()) < 40

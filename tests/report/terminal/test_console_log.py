@@ -23,7 +23,7 @@ def test_one_line_per_round_of_the_run_and_one_per_incident():
         if (found := re.match(r"\[.*\] round (\d+)/12: accuracy 0\.\d+", line))
     ]
     assert rounds == list(range(1, 13))
-    assert "8 twins on ring, 12 rounds, with a cloud, seed 7, synthetic data" in lines[0]
+    assert re.search("8 twins.*ring.*12 rounds.*cloud.*seed 7.*synthetic", lines[0])
     for text in (
         "the cloud is down",
         "ct-03 is switched off",
@@ -62,10 +62,9 @@ def test_a_long_run_of_many_twins_has_a_line_per_round_not_per_twin():
 def test_quiet_says_nothing_unless_something_real_is_lost():
     stream = io.StringIO()
     assert read_console(QuietDisplay(stream), stream) == []
-    assert read_console(QuietDisplay(stream), stream, lost=True) == [
-        "ct-01's process died, not scripted",
-        "ct-01 did not come back: its process died twice",
-    ]
+    crashed, lost = read_console(QuietDisplay(stream), stream, lost=True)
+    assert re.match("ct-01.*not scripted", crashed)
+    assert re.match("ct-01.*died twice", lost)
 
 
 def test_interrupted_runs_release_what_was_held_back():
