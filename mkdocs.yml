@@ -1,7 +1,7 @@
 # `make docs` builds the site. Pages that are not in docs/ are made by docs/mkdocs_hooks.py.
 site_name: p2pftl
-site_description: A peer-to-peer network of digital twins of CT scanners that learn from each other
-copyright: Apache-2.0. Not a medical device; results on phantoms are synthetic.
+site_description: Decentralised federated transfer learning between digital twins of CT scanners
+copyright: Apache-2.0. Not a medical device; results on synthetic CT say nothing about patients.
 strict: true
 use_directory_urls: false  # so that the pages open from a folder, without a server
 hooks: [docs/mkdocs_hooks.py]
@@ -74,10 +74,10 @@ nav:
       - Watch a real scanner: twin-sync.md
   - Trust:
       - What is protected: trust.md
-      - Sign and seal messages: signing.md
-      - Test against attackers: robust.md
-      - Hide models in sums: secure-aggregation.md
-      - Protect patients, and audit it: privacy.md
+      - Sign and encrypt messages: signing.md
+      - Test against Byzantine attacks: robust.md
+      - Secure aggregation: secure-aggregation.md
+      - Differential privacy and its audit: privacy.md
   - Reference:
       - Commands: commands.md
       - Scenarios: scenario.md

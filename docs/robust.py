@@ -28,7 +28,7 @@ BASE: dict[str, Any] = {  # what every run of every study changes in its scenari
     "models": "none",
     "save_predictions": False,
     "local_baseline": False,
-    "update_filter": False,  # the rules alone; docs/suspicion.py measures the screen
+    "update_filter": False,  # the rules alone; docs/suspicion.py measures the update filter
 }
 SEEDS = (1, 2, 3, 4, 5)
 MEAN = "weighted_mean"

@@ -133,7 +133,10 @@ def print_honest_table() -> None:
 
 def print_attack_table() -> None:
     """Print the accuracy of the honest twins under each attack, and how the runs end."""
-    print("| attack | without the screen | default | attackers named | honest named | degraded |")
+    print(
+        "| attack | without the update filter | default | attackers named | honest named | degraded"
+        " |"
+    )
     print("|---|---|---|---|---|---|")
     for name, attack in {"none": None, **ATTACKS}.items():
         settings = {"attacks": [{**attack, "twins": ATTACKERS}] if attack else []}
@@ -152,7 +155,7 @@ def print_attack_table() -> None:
 
 
 def print_one_attacker_table() -> None:
-    """Print the accuracy of the honest twins if one twin lies, with and without a robust rule."""
+    """Print the accuracy of the honest twins if one twin attacks, with and without a robust rule."""
     print("| attack |", " | ".join(DEFENCES), "|")
     print("|---" * (1 + len(DEFENCES)) + "|")
     attacks = {

@@ -131,8 +131,8 @@ def draw_errors(
 ) -> str:
     """Draw the error of every arm: its mean bold, its seeds thin; the days for the own curve."""
     limit, top = study["base"][0].limit, 8.0
-    frame = [(-DAYS_BEFORE, 0.0), (DAYS_SHOWN, top)]
-    x, y, parts = draw_recovery_axes(frame, limit, title, width, HEIGHT)
+    corners = [(-DAYS_BEFORE, 0.0), (DAYS_SHOWN, top)]
+    x, y, parts = draw_recovery_axes(corners, limit, title, width, HEIGHT)
     for row, (variant, (name, colour)) in enumerate(ARMS.items()):
         curves = [get_curve(run) for run in study[variant]]
         for curve in (*curves, average_curves(curves)):
