@@ -155,7 +155,7 @@ def print_attack_table() -> None:
 
 
 def print_one_attacker_table() -> None:
-    """Print the accuracy of the honest twins if one twin attacks, with and without a robust rule."""
+    """Print the accuracy of the honest twins with one attacker, with or without a robust rule."""
     print("| attack |", " | ".join(DEFENCES), "|")
     print("|---" * (1 + len(DEFENCES)) + "|")
     attacks = {

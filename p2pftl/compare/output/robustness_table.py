@@ -42,7 +42,7 @@ def render_robustness_table(results: ComparisonResults) -> str:
         make_tag("h2", "Attackers and privacy"),
         make_tag("p", hint, class_="hint"),
         make_html_table(list(cells), rows, "prose"),
-        render_terms(*["update_filter"] * has_attackers, *["epsilon"] * has_privacy),
+        render_terms(*["update filter"] * has_attackers, *["epsilon"] * has_privacy),
     )
 
 

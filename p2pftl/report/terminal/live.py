@@ -292,7 +292,7 @@ class _TwinTable:
         columns = [  # title, width, alignment, whether it is shown
             ("twin", self.name_width, "left", True),
             ("scanner", 0, "left", shows_scanners),
-            ("state", 12, "left", True),
+            ("state", 13, "left", True),
             ("round", max(5, round_width), "right", True),
             ("device", 14 if wide else 10, "left", has_devices),
             ("images", 6, "right", width >= 130 and has_image_counts),

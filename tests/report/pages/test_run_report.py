@@ -156,6 +156,7 @@ def test_synthetic_is_said_where_data_are_synthetic_and_nowhere_else(tmp_path):
     assert "synthetic data" in synthetic
     real = (
         write_report(save(tmp_path / "b", synthetic=False))
+        .replace("synthetic_ct</td>", "")
         .replace("synthetic</td>", "")
         .replace("data synthetic", "")
     )

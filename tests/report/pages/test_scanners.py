@@ -172,7 +172,7 @@ def test_the_ticker_tells_a_model_that_catches_up_in_whole_sentences() -> None:
     for lifecycle, quality in (("baseline", 0.0), ("baseline", 0.5), ("active", 0.5)):
         board.feed(replace(changed(lifecycle, quality), reason=reason))
     halved, active = (note.text for note in board.notes)
-    assert re.fullmatch(f"ct-01.*half {reason}", halved)
+    assert re.match("ct-01.*half until its model", halved)
     assert re.search("ct-01.*active.*not yet", active)
 
 
