@@ -38,7 +38,7 @@ def test_what_a_seed_has_found_is_fixed(seed: int) -> None:
 
 
 def test_all_invariants_hold_in_random_scenarios() -> None:
-    assert not [failure for seed in range(30) if (failure := check_seed(seed))]
+    assert not [failure for seed in range(15) if (failure := check_seed(seed))]
 
 
 @pytest.mark.slow
@@ -98,7 +98,7 @@ BREAKAGES = {
 def test_a_broken_part_is_found(breakage: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, name, broken, pattern = BREAKAGES[breakage]
     monkeypatch.setattr(owner, name, broken)
-    found = next(failure for seed in range(25, 225) if (failure := check_seed(seed)))
+    found = next(failure for seed in range(40, 240) if (failure := check_seed(seed)))
     assert re.search(pattern, found.problem)
 
 

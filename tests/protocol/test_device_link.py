@@ -648,7 +648,7 @@ def test_a_crash_in_the_middle_changes_nothing_of_the_devices_life(
 
 
 def test_training_that_is_computed_early_learns_from_the_same_studies() -> None:
-    run = felt(4, device_link=ward(troubles=BROKEN, day_s=0.2))
+    run = felt(4, device_link=ward(troubles=BROKEN, day_s=0.2), pace=Synchronous(0.5))
     steps: list[list[bytes]] = []
     for early in (False, True):
         twin: Any = run("ct-02")

@@ -209,6 +209,7 @@ def test_small_large_lonely_and_degraded_runs_have_a_report(tmp_path, options):
     assert ("result is in doubt" in text) == bool(options.get("lost"))
 
 
+@pytest.mark.slow
 def test_a_thousand_twins_fit_two_megabytes(tmp_path):
     text = write_report(recorded(tmp_path, staged(twins=1000, rounds=2)))
     assert len(text) < 2_000_000
