@@ -157,9 +157,7 @@ class GeometricMedian(RobustAggregator):
 
 @dataclass(frozen=True)
 class CentredClipping(RobustAggregator):
-    """Centred clipping (Karimireddy, He, Jaggi 2021), starting from the own model.
-
-    v <- v + mean_j clip(x_j - v, radius).
+    """Centred clipping from the own model: v <- v + mean_j clip(x_j - v) (Karimireddy 2021).
 
     Attributes:
         radius: longest pull of one model; null: the median distance of all models from v

@@ -59,8 +59,7 @@ def audit_rank(
     Args:
         names: names of all twins
         rounds: weights of each round; rounds that are alike should be the same object
-        sums_only: whether a twin gets only the weighted sum of its senders, else each of their
-            models
+        sums_only: whether a twin gets only the weighted sum of its senders, not their models
         work_limit: multiplications after which the remaining observers are left out; those with the
             fewest senders come first
     """

@@ -118,9 +118,7 @@ def draw_curves(plot: Plot, width: float = 520, height: float = 284) -> str:
             curve = make_path([(x(a), y(b)) for a, b in points], "thin")
             parts.append(make_tag("g", make_tooltip(text), curve))
     if plot.baseline_bands:
-        parts.append(
-            make_path([(x(band.x), y(band.mean)) for band in plot.baseline_bands], "other")
-        )
+        parts.append(make_path([(x(b.x), y(b.mean)) for b in plot.baseline_bands], "other"))
     parts.append(make_path([(x(band.x), y(band.mean)) for band in plot.bands], "mean"))
     if len(plot.bands) <= 80:
         parts += [_draw_hover_dot(band, x, y, plot) for band in plot.bands]

@@ -170,11 +170,7 @@ def _list_timeline(report: ReportData) -> Charts:
         label += f" (the {shown} most eventful of {total:,} twins)"
     numbers = [(span.start, span.number) for span in spans if len(spans) <= MAX_NUMBERED_INCIDENTS]
     if periods:
-        yield (
-            "timeline",
-            "Local training, rounds and incidents",
-            TimelineChart(periods, label, numbers),
-        )
+        yield "timeline", "Training, rounds and incidents", TimelineChart(periods, label, numbers)
 
 
 def _list_periods(report: ReportData, name: str) -> Iterator[Period]:

@@ -81,13 +81,13 @@ class ScoreChart:
         yield from self.scores
 
     def draw(self, axes: Axes) -> None:
-        has_local_baseline = any(baseline is not None for _, baseline, _ in self.scores)
-        for row, (_, baseline, value) in enumerate(self.scores):
-            if baseline is not None and value is not None:
-                axes.plot([baseline, value], [row, row], color="#aaaaaa", lw=1)
-            if baseline is not None:
+        has_local_baseline = any(local is not None for _, local, _ in self.scores)
+        for row, (_, local, value) in enumerate(self.scores):
+            if local is not None and value is not None:
+                axes.plot([local, value], [row, row], color="#aaaaaa", lw=1)
+            if local is not None:
                 axes.plot(
-                    baseline, row, "s", c=VERMILION, mfc="white", ms=5, label="local-only baseline"
+                    local, row, "s", c=VERMILION, mfc="white", ms=5, label="local-only baseline"
                 )
             if value is not None:
                 axes.plot(value, row, "o", c=BLUE, ms=4, label="with exchange" * has_local_baseline)

@@ -131,8 +131,7 @@ def _compare_known_parts(breakdown: Breakdown) -> str:
     value, baseline = np.mean(pairs, 0).tolist()
     return (
         f" Without these, the mean {breakdown.metric.title} is {breakdown.format(value)} with"
-        " exchange and"
-        f" {breakdown.format(baseline)} in the local-only baseline."
+        f" exchange and {breakdown.format(baseline)} in the local-only baseline."
     )
 
 

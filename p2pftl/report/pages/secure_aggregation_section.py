@@ -36,14 +36,8 @@ def render_secure_aggregation_section(facts: Mapping[str, Any], sums: SecureSums
         rows.insert(2, ("a sum held", f"{sums.members / sums.completed:.1f} models on average"))
     table = make_html_table(("", ""), [(title, escape_text(text)) for title, text in rows], "facts")
     hint = (
-        "A twin keeps its own model if a sum is aborted. Secure aggregation does not protect"
-        " against attackers or colluding neighbours, and does not hide what a model tells of its"
-        " patients."
+        "A twin keeps its own model if a sum is aborted. Secure aggregation stops neither attackers"
+        " nor colluding neighbours, and does not hide what a model tells of its patients."
     )
-    return make_tag(
-        "section",
-        make_tag("h2", "Secure aggregation"),
-        table,
-        make_tag("p", hint, class_="hint"),
-        render_terms("secure aggregation"),
-    )
+    notes = make_tag("p", hint, class_="hint") + render_terms("secure aggregation")
+    return make_tag("section", make_tag("h2", "Secure aggregation"), table, notes)

@@ -54,9 +54,7 @@ def print_plan(
         screen.print(Text("note ", "yellow").append(note, "default"))
     warnings = list(facts.get("robustness", {}).get("warnings", ()))
     if facts.get("secure_aggregation", {}).get("exposed"):
-        warnings.append(
-            "secure aggregation does not hide every twin here: see the rank audit above"
-        )
+        warnings.append("secure aggregation does not hide every twin: see the rank audit above")
     for warning in (*warnings, *list_noise_warnings(facts)):
         screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
 

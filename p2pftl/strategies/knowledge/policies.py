@@ -61,8 +61,7 @@ class Mutual:
 
     Attributes:
         kl_weight: weight of the KL terms beside the cross-entropy
-        keep: which of the two becomes the twin's model after training; in the paper the received
-            one
+        keep: which of the two the twin keeps after training; in the paper the received one
     """
 
     kl_weight: Annotated[float, Interval(ge=0, le=100)] = 1.0
