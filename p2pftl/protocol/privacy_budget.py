@@ -83,8 +83,7 @@ class PrivacyBudget:
         )
 
     def charge(self, t: float, round: int) -> list[PrivacySpent]:
-        """Count the steps of the last training, before its result is used; return its event, if
-        any.
+        """Count the last training's steps before its result is used; return its event, if any.
 
         Raises:
             CheckpointError: E509 if `file` cannot be written

@@ -1,8 +1,7 @@
 """Gates against negative transfer: validate each update on the receiver's data.
 
-Each update is tried alone: the aggregator merges it as if no
-other had arrived. A rejected update is left out of the merge, and its weight goes to the twin's own
-model.
+Each update is tried alone: the aggregator merges it as if no other had arrived. A rejected update
+is left out of the merge, and its weight goes to the twin's own model.
 """
 
 from __future__ import annotations

@@ -79,8 +79,12 @@ def test_the_topology_command_says_who_finds_whose_values() -> None:
         return CliRunner().invoke(app, ["topology", str(file), "--audit", "10"]).stdout
 
     assert "after round 4: ct-01 those of ct-11;" in audit("torus-4x4")
-    assert "with masks: no twin can work out another's values in 10 rounds" in audit("complete-8")
-    assert "with masks: not possible, no sum of 3 neighbours for ct-01" in audit("ring-8")
+    assert "with secure_aggregation: no twin can work out another's values in 10 rounds" in audit(
+        "complete-8"
+    )
+    assert "with secure_aggregation: not possible, no sum of 3 neighbours for ct-01" in audit(
+        "ring-8"
+    )
 
 
 def test_a_run_that_gives_up_nearly_all_sums_is_degraded() -> None:

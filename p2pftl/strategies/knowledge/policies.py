@@ -1,8 +1,7 @@
 """Knowledge transfer: mutual learning, distillation, prototypes and closed-form heads.
 
-An aggregator merges the received models at the end of a round; a knowledge
-policy learns from them in the local training of the next round. They can be combined (merge and
-distil), or a twin only distils (`aggregator: keep_own`).
+An aggregator merges the received models at the end of a round; a knowledge policy learns from them
+in the next one. A twin can do both, or only distil (`aggregator: keep_own`).
 
 Some policies (`ParameterExtension`) share parameters that are not part of the model: these follow
 the model's in a twin's vector.

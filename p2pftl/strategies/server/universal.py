@@ -44,8 +44,7 @@ class UniversalFusion:
     """Average the encoders of the twins, and improve the mean by distillation.
 
     The mean learns to give the same features as each twin's encoder, on images that no twin has
-    (docs/universal.md). The cloud accepts encoders only, no labels, heads or images of a
-    twin.
+    (docs/universal.md). The cloud accepts only encoders: no labels, heads or images.
 
     Attributes:
         mode: `average`: only the mean; `distil`: with distillation
