@@ -1,4 +1,4 @@
-"""A twin that makes the attacks which the scenario scripts for it."""
+"""Byzantine twin that carries out the attacks of a scenario."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from p2pftl.protocol.transport.mailbox import ReceivedUpdate
 from p2pftl.protocol.transport.messages import MessageHeader
 from p2pftl.protocol.twin import Twin
 from p2pftl.rng import make_generator
-from p2pftl.strategies.server.similarity import secure_kinds
+from p2pftl.strategies.server.similarity import mask_kinds
 
 ATTACKER_FIELDS = ("round_started_at", "start", "overheard", "training_ended_at")
 CHECKS_PER_DEADLINE = 64
@@ -33,7 +33,7 @@ LARGEST_VALUE = float(np.finfo(np.float32).max)
 
 
 class AttackerTwin(Twin):
-    """Trains and merges as any twin does, but lets its attacks change its data and its messages.
+    """Byzantine twin: trains and merges as usual, while attacks alter its data and messages.
 
     Args:
         args: as for `Twin`
@@ -106,8 +106,8 @@ class AttackerTwin(Twin):
             return False
         number = self._get_current_round().number
         _, senders, _ = find_round_partners(self.world.topology, self.settings, self.name, number)
-        heard = {u.header.sender for u in self.mailbox.waiting if u.header.round >= number}
-        return bool(set(senders) - self.attackers - heard)
+        received = {u.header.sender for u in self.mailbox.waiting if u.header.round >= number}
+        return bool(set(senders) - self.attackers - received)
 
     def _merge(self, t: float) -> None:
         self._overhear()
@@ -145,7 +145,7 @@ class AttackerTwin(Twin):
             name: align_update(update, ranges, own, self.vector)
             for name, update in sorted(self.overheard.items())
         }
-        statistics: Any = secure_kinds(self.task.layout, "statistic")
+        statistics: Any = mask_kinds(self.task.layout, "statistic")
         is_statistic = gather_ranges(statistics, ranges).astype(bool)
         generator = make_generator(self.settings.seed, "attack", self.name, number)
         for attack in self._list_active_attacks():

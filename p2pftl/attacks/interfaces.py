@@ -1,4 +1,4 @@
-"""Interface of the attacks that a scenario can script, and what an attacker knows."""
+"""Interfaces of Byzantine attacks, and the attacker's knowledge."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ BACKDOOR_SUCCESS = Metric(
 
 @dataclass(frozen=True)
 class AttackerView:
-    """What an attacker knows when it sends. All vectors hold the shared elements, float32 [P].
+    """Knowledge of an attacker when it sends. Vectors hold the shared elements, float32 [P].
 
     It knows who the other attackers are. It does not know the data of others, or the models of
     twins that are not its neighbours.
 
     Attributes:
-        own: its model after this round's fit
-        start: its model before that fit
+        own: its model after this round's local training
+        start: its model before that training
         honest: the newest model that each honest neighbour has sent it, by name; may be empty
         is_statistic: which elements are running means and variances of normalisation layers
         generator: source of random numbers, a new one for each attacker and round
@@ -58,7 +58,7 @@ class AttackerView:
 
 
 class Attack(Protocol):
-    """How a twin lies (entry point `p2pftl.attack`). Each method is honest unless overridden.
+    """Byzantine attack (entry point `p2pftl.attack`). Each method is honest unless overridden.
 
     Attributes:
         rushes: whether the attacker holds its messages back until those of its honest neighbours
@@ -103,12 +103,11 @@ class TriggerAttack(Protocol):
 
 @dataclass(frozen=True)
 class ScriptedAttack:
-    """An attack, who makes it, and when. A round counts by the time at which it starts.
+    """An attack with its attackers and period. A round counts by the time at which it starts.
 
     Attributes:
-        attack: how they lie
-        twins: names of the twins that lie
-        at: virtual time at which they begin, seconds
+        attack: the attack that they make
+        twins: names of the twins that attack at: virtual time at which they begin, seconds
         until: virtual time at which they stop, seconds; null: never
     """
 
@@ -125,12 +124,12 @@ class ScriptedAttack:
             )
 
     def is_active(self, t: float) -> bool:
-        """Return whether the twins lie in a round that starts at virtual time `t`."""
+        """Return whether the twins attack in a round that starts at virtual time `t`."""
         return self.at <= t and (self.until is None or t < self.until)
 
 
 def list_attackers(attacks: Iterable[ScriptedAttack]) -> frozenset[str]:
-    """Return the names of the twins that lie at any time."""
+    """Return the names of the twins that attack at any time."""
     return frozenset(twin for scripted in attacks for twin in scripted.twins)
 
 

@@ -1,4 +1,4 @@
-"""The privacy that a twin has spent: every noisy step that reached its model, in all its lives."""
+"""Track a twin's differential privacy budget across restarts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class PrivacyBudget:
-    """Lets a twin train by DP-SGD as long as its budget lasts.
+    """Run a twin's DP-SGD training until its privacy budget is spent.
 
     Attributes:
         task: what the twin learns
@@ -41,7 +41,7 @@ class PrivacyBudget:
     steps_per_crash: int
     file: Path | None = None
     steps: int = field(default=0, init=False)
-    _unpaid: int | None = field(default=None, init=False)  # steps of the fit under way
+    _unpaid: int | None = field(default=None, init=False)  # steps of the training under way
 
     def __post_init__(self) -> None:
         if self.file is None or not self.file.exists():
@@ -83,7 +83,7 @@ class PrivacyBudget:
         )
 
     def charge(self, t: float, round: int) -> list[PrivacySpent]:
-        """Count the steps of the last fit, before its result is used; return its event, if any.
+        """Count the last training's steps before its result is used; return its event, if any.
 
         Raises:
             CheckpointError: E509 if `file` cannot be written

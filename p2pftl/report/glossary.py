@@ -1,4 +1,4 @@
-"""What the technical words of the pages mean; each section explains those that it brings up."""
+"""Glossary of the HTML pages; each section explains the terms that it uses."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ from p2pftl.report.html import escape_text, make_tag
 
 TERMS = {
     "twin": "the program beside one CT scanner; it keeps that scanner's images and trains a model",
-    "round": "one local fit (training on own images), then a merge with the models received",
+    "round": "local training on a twin's own images, then a merge with the models received",
     "study": "the images of one examination of a patient",
-    "thorax CT phantom": "a computed chest, no real patient",
+    "synthetic CT": "computed images, of no real patient",
     "ggo": "ground-glass opacity, a haze in the lung",
     "cloud": "a server that all twins can reach; fedavg averages their models",
     "95 % interval": "the range of values that agree with the results, given their scatter",
     "topology": "who is whose neighbour",
     "virtual time": "the simulated clock of twins and links; wall time is what the run really took",
-    "message": "one message between two participants",
-    "margin": "how much better the twins are with exchange than without",
+    "message": "what one participant sends to another, such as a model update",
+    "local-only baseline": "the same run, but every twin trains on its own and exchanges nothing",
+    "margin": "how much better the twins are than the local-only baseline",
     "validation": "a twin's own images that it does not train on",
     "training loss": "the error that training lowers",
     "edge": "a link between two neighbours",
@@ -36,7 +37,7 @@ TERMS = {
     "codec": "how parameters are packed into a message",
     "header": "what a message holds besides the parameters, its payload",
     "refused": "arrived, but was not used",
-    "update_filter": "a coarse check that keeps huge, inverted and outlying models out of a merge",
+    "update filter": "a coarse check that keeps huge, inverted and outlying models out of a merge",
     "DP-SGD": "training that limits each patient's say in a step (clip), and adds noise",
     "epsilon": "how much a model can tell of one patient; smaller is more private",
     "delta": "the probability that this promise fails",
@@ -65,9 +66,11 @@ TERMS = {
     "p10, p50, p90": "the days within which 10, 50 and 90 % of such tubes fail",
     "waits": "above this heat the scanner pauses to cool",
     "normalisation and head": "the layers that scale a network's features, and its last layer",
+    "secure aggregation": "a twin learns the sum of its neighbours' models, and no single one",
+    "attacker": "a Byzantine twin, which sends false models or messages",
     "gate": "a twin's test of each update before it merges",
     "variant": "the scenario with some settings changed",
-    "bounds": "local, where each twin learns alone, and pooled, with all studies in one place",
+    "bounds": "the local-only baseline, and pooled training with all studies in one place",
     "bootstrap": "drawing the results again at random, many times, to see how far they scatter",
     "p": "how often chance alone gives a difference this large; below 0.05 it is significant",
     "Holm's method": "raises p, because one of several tests is easily significant by chance",

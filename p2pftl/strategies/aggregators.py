@@ -1,4 +1,4 @@
-"""Aggregators: how one twin merges what it heard into its own model.
+"""Gossip aggregators: D-PSGD, gossip learning, neighbourhood FedAvg and push-sum.
 
 Common to all: fold in order of sender, accumulate in float64, round once; arrival order changes no
 bit.
@@ -16,7 +16,7 @@ from p2pftl.protocol.interfaces import Aggregator, SharedModel, WeightedUpdate
 
 @dataclass(frozen=True)
 class WeightedMean(Aggregator):
-    """x_i <- x_i + sum_j W_ij (z_j - x_i), with W from the mixing policy (D-PSGD, Lian 2017).
+    """D-PSGD (Lian 2017): x_i <- x_i + sum_j W_ij (z_j - x_i), with W from the mixing policy.
 
     In difference form a missing neighbour falls back to the own model without renormalising.
     """
@@ -38,10 +38,9 @@ class WeightedMean(Aggregator):
 
 @dataclass(frozen=True)
 class AgeWeighted(Aggregator):
-    """Gossip learning: models are averaged by age, the age becomes the oldest (Ormandi 2013,
-    Hegedus 2021).
+    """Gossip learning: average models, weighted by their age (Ormandi 2013, Hegedus 2021).
 
-    x <- sum_k t_k x_k / sum_k t_k over own and heard, t <- max_k t_k; the plain mean if all ages
+    x <- sum_k t_k x_k / sum_k t_k over own and received, t <- max_k t_k; the plain mean if all ages
     are 0. With one update it is the published pairwise rule; with several it does not depend on
     their order.
     """
@@ -61,14 +60,14 @@ class AgeWeighted(Aggregator):
 
 @dataclass(frozen=True)
 class NeighbourhoodFedAvg(Aggregator):
-    """x_i <- sum_k n_k x_k / sum_k n_k over own and heard, n the training samples: FedAvg's mean,
-    taken by every twin for itself.
+    """Decentralised FedAvg: average the own and received models, weighted by training samples.
 
-    Of each sender only versions newer than those merged already count; a twin keeps the number of
-    the last one (`v` of BrainTorrent, Roy et al. 2019, whose merge this is). Mixing weights and the
-    discount of old updates play no part. Rows sum to one, columns do not: pure mixing on a fixed
-    graph ends at a mean that weighs twin i by n_i sum_{k in N[i]} n_k, not by n_i, except where
-    everybody hears everybody.
+    x_i <- sum_k n_k x_k / sum_k n_k over own and received models, n the training samples. Of each
+    sender only versions newer than those merged already count; a twin keeps the number of the last
+    one (`v` of BrainTorrent, Roy et al. 2019, whose merge this is). Mixing weights and the discount
+    of old updates play no part. Rows sum to one, columns do not: pure mixing on a fixed graph ends
+    at a mean that weighs twin i by n_i sum_{k in N[i]} n_k, not by n_i, except where the graph is
+    complete.
     """
 
     linear: ClassVar[bool] = True
@@ -93,15 +92,15 @@ class NeighbourhoodFedAvg(Aggregator):
 
 @dataclass(frozen=True)
 class PushSum(Aggregator):
-    """Stochastic gradient push (Assran 2019): twins send shares of (x, w) and sum what they hear.
+    """Stochastic gradient push (Assran 2019): send shares of (x, w), and sum those received.
 
     The model in use is z = x / w.
 
     Column-stochastic only, so directed and time-varying graphs are allowed. The share of a message
     known to be lost is kept, so sum w and sum w z are conserved under loss as long as losses are
     known. A copy holds z and w: z is then an average by mass, exact however small w becomes. For
-    the same reason a fit moves z, where the paper's single gradient step moves x: a whole fit
-    divided by the small w of a twin that sends more than it hears would diverge.
+    the same reason local training moves z, where the paper's single gradient step moves x: a whole
+    update divided by the small w of a twin that sends more than it receives would diverge.
     """
 
     requires_every_update: ClassVar[bool] = True
@@ -121,9 +120,9 @@ class PushSum(Aggregator):
         ), _sum_weights_by_sender(ordered, weights[1:])
 
 
-def _sort_by_sender(heard: Sequence[WeightedUpdate]) -> list[WeightedUpdate]:
+def _sort_by_sender(updates: Sequence[WeightedUpdate]) -> list[WeightedUpdate]:
     """In canonical order: no twin sends another two messages of one round at one time."""
-    return sorted(heard, key=lambda update: (update.sender, update.round, update.staleness))
+    return sorted(updates, key=lambda update: (update.sender, update.round, update.staleness))
 
 
 def _average_models(
@@ -140,7 +139,7 @@ def _average_models(
 def _sum_weights_by_sender(
     ordered: Sequence[WeightedUpdate], weights: Sequence[float]
 ) -> dict[str, float]:
-    """Weight per sender; under push-sum one may have been heard twice."""
+    """Weight per sender; under push-sum one may have sent twice."""
     given: dict[str, float] = {}
     for update, weight in zip(ordered, weights, strict=True):
         given[update.sender] = given.get(update.sender, 0.0) + weight

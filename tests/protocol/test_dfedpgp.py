@@ -59,7 +59,7 @@ class SquaredError(Objective):
 
 @dataclass(frozen=True)
 class TwoNumbers(Pull):
-    """Fits body and head with the real training loop and the defaults of the policy."""
+    """Trains body and head with the real training loop and the defaults of the policy."""
 
     layout: ParameterLayout = NETWORK.layout
 
@@ -74,10 +74,8 @@ class TwoNumbers(Pull):
     ) -> LocalTrainingResult:
         objective, recipe = SquaredError(TARGETS[self.name]), Recipe(lr=0.1, momentum=0)
         plan, key = DFedPGP().plan(round, self.layout), (self.seed, self.name, round)
-        training = train_network(NETWORK, vector, objective, recipe, plan, DFedPGP(), key)
-        return LocalTrainingResult(
-            training.vector, training.loss, training.samples, training.steps, 1.0
-        )
+        result = train_network(NETWORK, vector, objective, recipe, plan, DFedPGP(), key)
+        return LocalTrainingResult(result.vector, result.loss, result.samples, result.steps, 1.0)
 
 
 @dataclass(frozen=True)
@@ -96,9 +94,9 @@ def test_bodies_reach_the_mean_of_all_over_directed_edges_and_heads_stay(tmp_pat
         partners=Epidemic(2),
         aggregator=PushSum(),
     )
-    first = np.stack([PrivateHead(name).initial_parameters() for name in run.terms.everyone])
+    first = np.stack([PrivateHead(name).initial_parameters() for name in run.settings.everyone])
     outcome = play(run, tmp_path)
-    last = np.stack([outcome.vectors[name] for name in run.terms.everyone])
+    last = np.stack([outcome.vectors[name] for name in run.settings.everyone])
     body = PrivateHead("ct-01").layout.spans[0][1]
     np.testing.assert_allclose(last[:, :body], np.tile(first[:, :body].mean(0), (8, 1)), atol=1e-4)
     assert last[:, body:].tobytes() == first[:, body:].tobytes()
@@ -119,9 +117,9 @@ def test_four_twins_follow_the_exact_solution_with_the_authors_settings(tmp_path
 @pytest.mark.parametrize(
     ("changes", "problem"),
     [
-        ({}, "by push-sum, but the aggregator is weighted_mean"),
-        ({"cloud": "fedavg", "partners": "none"}, "without a server"),
-        ({"aggregator": "push_sum", "knowledge": "scaffold"}, "one learning rate"),
+        ({}, "weighted_mean"),
+        ({"cloud": "fedavg", "partners": "none"}, "server"),
+        ({"aggregator": "push_sum", "knowledge": "scaffold"}, "learning rate"),
     ],
 )
 def test_what_is_not_dfedpgp_is_refused(

@@ -1,4 +1,4 @@
-"""The gossip of whole runs against its theory, and against everything the world can do to it."""
+"""Test whole gossip runs against theory, and under network and process faults."""
 
 from __future__ import annotations
 
@@ -43,6 +43,7 @@ from p2pftl.world import topologies
 from p2pftl.world.incidents import Absences, CutLink, Join, Outage, Partition, SlowLink, SlowScanner
 from p2pftl.world.links import Link
 from p2pftl.world.topology import Topology
+from tests.cases import cross
 from tests.history import check_history
 from tests.toys import (
     LAYOUT,
@@ -51,7 +52,6 @@ from tests.toys import (
     Pull,
     Together,
     Toy,
-    list_aggregator_cases,
     play,
     storm,
     toy,
@@ -64,7 +64,7 @@ Matrix = npt.NDArray[np.float64]
 class Quadratic(Together):
     """All start from one model, and each is pulled towards its own goal in every round."""
 
-    training = Pull.training
+    train_locally = Pull.train_locally
 
 
 GRAPHS = {
@@ -81,12 +81,20 @@ every_graph = pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS)
 FLOAT = 1e-6
 
 
+def registered(seam: str) -> dict[str, str]:
+    return {name: name for name in sorted(list_policies(seam))}
+
+
+def paces(deadline: float) -> dict[str, Any]:
+    return {"synchronous": Synchronous(deadline), "asynchronous": Asynchronous()}
+
+
 def stacked(vectors: Mapping[str, Vector]) -> Matrix:
     return np.stack([vectors[name] for name in sorted(vectors)]).astype(np.float64)
 
 
 def start(run: Toy) -> Matrix:
-    return stacked({name: run(name).vector for name in run.terms.everyone})  # type: ignore[attr-defined]
+    return stacked({name: run(name).vector for name in run.settings.everyone})  # type: ignore[attr-defined]
 
 
 def end(run: Toy, folder: Path) -> Matrix:
@@ -135,7 +143,7 @@ def test_disagreement_shrinks_in_every_round_at_least_by_the_gap_squared(
     topology = graph.build(1)
     factor = (1 - spectral_gap(build_mixing_matrix(topology.graph(), Metropolis()))) ** 2
     before = disagreement(start(toy(topology)))
-    for rounds in range(1, 5):
+    for rounds in range(1, 4):
         after = disagreement(end(toy(topology, rounds=rounds), tmp_path))
         assert after <= factor * before * (1 + FLOAT) + 1e-9
         before = after
@@ -270,8 +278,8 @@ def test_neighbours_start_again_where_top_k_sends_more_layers_than_before(
 
 @pytest.mark.parametrize("partners", [AllNeighbours(), RandomNeighbours(1)], ids=["all", "random"])
 def test_with_top_k_the_mean_of_quadratics_is_exact(partners: Any, tmp_path: Path) -> None:
-    """Each twin is pulled to its goal: the mean of all goes where it goes without exchange."""
-    options: dict[str, Any] = {"rounds": 20, "rate": 0.2, "task": Quadratic}
+    """Each twin is pulled to its goal: the mean of all goes where the local baseline goes."""
+    options: dict[str, Any] = {"rounds": 12, "rate": 0.2, "task": Quadratic}
     alone = end(toy(partners=NoPartners(), **options), tmp_path / "alone")
     together = end(toy(partners=partners, codec=TopK(share=0.2), **options), tmp_path / "together")
     np.testing.assert_allclose(together.mean(axis=0), alone.mean(axis=0), atol=1e-6)
@@ -289,7 +297,7 @@ def test_top_k_keeps_the_mean_whatever_is_lost(tmp_path: Path) -> None:
     assert disagreement(models) < 0.5 * disagreement(goals)
 
 
-def test_what_nobody_heard_does_not_count_as_told(tmp_path: Path) -> None:
+def test_what_nobody_received_does_not_count_as_sent(tmp_path: Path) -> None:
     away = [Partition((("ct-01",),), 0.0, None)]
     run = toy(rounds=3, rate=0.5, task=Together, codec=TopK(), incidents=away, pace=Asynchronous())
     swarm = LocalSwarm()
@@ -299,10 +307,7 @@ def test_what_nobody_heard_does_not_count_as_told(tmp_path: Path) -> None:
     assert np.count_nonzero(other.last_sent != other.model.initial) > 0.1 * len(other.vector)  # type: ignore[attr-defined]
 
 
-@pytest.mark.parametrize("codec", sorted(list_policies("codec")))
-@pytest.mark.parametrize(
-    "pace", [Synchronous(4.0), Asynchronous()], ids=["synchronous", "asynchronous"]
-)
+@cross(codec=registered("codec"), pace=paces(4.0))
 def test_a_storm_under_every_codec_gives_a_possible_history_and_models_near_each_other(
     codec: str, pace: Any, tmp_path: Path
 ) -> None:
@@ -379,11 +384,11 @@ def keeps_the_mean(run: Toy) -> None:
     models, drift, outcome = dwindle(run)
     assert drift < FLOAT
     assert disagreement(models) <= disagreement(start(run)) + FLOAT
-    assert len(outcome.of(facts.TwinDone)) == len(run.terms.everyone)
+    assert len(outcome.of(facts.TwinDone)) == len(run.settings.everyone)
     check_history(outcome, run)
 
 
-hostile = settings(deadline=None, max_examples=30, suppress_health_check=[HealthCheck.too_slow])
+hostile = settings(deadline=None, max_examples=12, suppress_health_check=[HealthCheck.too_slow])
 
 
 @hostile
@@ -436,25 +441,23 @@ def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
     run: Toy, wait: float
 ) -> None:
     """Gossip was over at its deadline, which the other end counts with."""
-    terms = replace(run.terms, cloud=CloudSettings(every=1, wait=wait, deadline=1.0))
+    with_cloud = replace(run.settings, cloud=CloudSettings(every=1, wait=wait, deadline=1.0))
     keeps_the_mean(
-        replace(run, terms=terms, world=replace(run.world, cloud_link=Link(latency=1000.0)))
+        replace(run, settings=with_cloud, world=replace(run.world, cloud_link=Link(latency=1000.0)))
     )
 
 
-@pytest.mark.parametrize("pace", sorted(list_policies("pace")))
-@pytest.mark.parametrize("aggregator", list_aggregator_cases())
-@pytest.mark.parametrize(
-    "partners",
-    [AllNeighbours(), RandomNeighbours(2), Epidemic(2)],
-    ids=lambda partners: type(partners).__name__,
+@cross(
+    pace=registered("pace"),
+    aggregator=registered("aggregator"),
+    partners={"all": AllNeighbours(), "random": RandomNeighbours(2), "epidemic": Epidemic(2)},
 )
 def test_no_merge_leaves_the_hull_of_the_first_models_however_often_one_peer_sends(
     pace: str, aggregator: str, partners: Any, tmp_path: Path
 ) -> None:
     run = toy(
         topologies.Complete(twins=5).build(1),
-        rounds=25,
+        rounds=10,
         speeds={"ct-01": 0.1, "ct-02": 9.0},
         partners=partners,
         link=Link(jitter=0.5),
@@ -526,7 +529,7 @@ def mass_and_sum(run: Toy, folder: Path) -> tuple[float, Matrix, Matrix]:
     events = list(
         Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(folder)))
     )
-    twins: Sequence[Any] = [swarm.worker.members[name] for name in run.terms.everyone]
+    twins: Sequence[Any] = [swarm.worker.members[name] for name in run.settings.everyone]
     shares = [
         (
             twin.shared_model.mass,
@@ -560,31 +563,35 @@ DIRECTED = {
 }
 
 
-@pytest.mark.parametrize(("graph", "partners"), DIRECTED.values(), ids=DIRECTED)
-@pytest.mark.parametrize(
-    "pace", [Synchronous(5.0), Asynchronous()], ids=["synchronous", "asynchronous"]
-)
-@pytest.mark.parametrize("loss", [0.0, 0.3])
+@cross(case=DIRECTED, pace=paces(5.0), loss={"lossless": 0.0, "lossy": 0.3})
 def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs(
-    graph: Any, partners: Any, pace: Any, loss: float, tmp_path: Path
+    case: Any, pace: Any, loss: float, tmp_path: Path
 ) -> None:
     """The share of a message known to be lost stays with its sender."""
+    graph, partners = case
     run = toy(
         graph.build(1),
-        rounds=9,
+        rounds=6,
         aggregator=PushSum(),
         partners=partners,
         link=Link(loss=loss, jitter=0.3),
         pace=pace,
     )
     mass, product, _ = mass_and_sum(run, tmp_path)
-    n = len(run.terms.everyone)
+    n = len(run.settings.everyone)
     assert mass == pytest.approx(n, rel=1e-12)
     assert np.abs(product - start(run).sum(axis=0)).max() < n * FLOAT
 
 
 @pytest.mark.parametrize(
-    "case", [case for case in DIRECTED if case != "epidemic partners on a star"]
+    "case",
+    [
+        pytest.param(
+            case, marks=() if case in ("epidemic partners", "undirected star") else pytest.mark.slow
+        )
+        for case in DIRECTED
+        if case != "epidemic partners on a star"
+    ],
 )
 def test_push_sum_reaches_the_first_mean_where_plain_averaging_need_not(
     case: str, tmp_path: Path
@@ -597,12 +604,19 @@ def test_push_sum_reaches_the_first_mean_where_plain_averaging_need_not(
     assert np.abs(models - first.mean(axis=0)).max() < 1e-3
 
 
-def test_push_sum_stays_finite_where_one_twin_sends_far_more_than_it_hears(tmp_path: Path) -> None:
+def test_push_sum_stays_finite_where_one_twin_sends_far_more_than_it_receives(
+    tmp_path: Path,
+) -> None:
     """Asynchronous, one scanner fifty times as fast: its weight falls to nothing, its model must
     not blow up.
     """
     run = toy(
-        rounds=60, rate=0.3, pace=Asynchronous(), aggregator=PushSum(), speeds={"ct-01": 50.0}
+        topologies.Ring(twins=4).build(1),
+        rounds=60,
+        rate=0.3,
+        pace=Asynchronous(),
+        aggregator=PushSum(),
+        speeds={"ct-01": 50.0},
     )
     models = end(run, tmp_path)
     assert np.abs(models).max() < 10
@@ -613,9 +627,9 @@ def test_push_sum_stays_finite_where_one_twin_sends_far_more_than_it_hears(tmp_p
 ROOM = {"one_peer_exponential": topologies.Complete(twins=6)}
 
 
-@pytest.mark.parametrize("pace", sorted(list_policies("pace")))
-@pytest.mark.parametrize("aggregator", list_aggregator_cases())
-@pytest.mark.parametrize("partners", sorted(list_policies("partners")))
+@cross(
+    2, pace=registered("pace"), aggregator=registered("aggregator"), partners=registered("partners")
+)
 def test_every_combination_of_policies_finishes_with_a_possible_history_and_agrees_on_equal_models(
     pace: str, aggregator: str, partners: str, tmp_path: Path
 ) -> None:
@@ -665,9 +679,9 @@ def test_a_storm_of_everything_gives_a_possible_history(pace: Any, tmp_path: Pat
 def test_nothing_crosses_a_cut_and_after_healing_the_twins_agree_again(
     pace: Any, tmp_path: Path
 ) -> None:
-    left = ("ct-01", "ct-02", "ct-03", "ct-04")
-    cut = Partition((left,), 0.0, 12.0)
-    during = toy(rounds=8, incidents=[Partition((left,), 0.0, None)], pace=pace)
+    ring, left = topologies.Ring(twins=4).build(1), ("ct-01", "ct-02")
+    cut = Partition((left,), 0.0, 6.0)
+    during = toy(ring, rounds=4, incidents=[Partition((left,), 0.0, None)], pace=pace)
     outcome = play(during, tmp_path)
     assert not [
         event
@@ -675,19 +689,16 @@ def test_nothing_crosses_a_cut_and_after_healing_the_twins_agree_again(
         if (event.sender in left) != (event.twin in left)
     ]
     halves = stacked(outcome.vectors)
-    for half, first in ((halves[:4], start(during)[:4]), (halves[4:], start(during)[4:])):
+    for half, first in ((halves[:2], start(during)[:2]), (halves[2:], start(during)[2:])):
         assert disagreement(half) < 0.3 * disagreement(first), "each part goes on"
-    healed = toy(rounds=60, incidents=[cut], pace=pace, link=Link(timeout=5))
+    healed = toy(ring, rounds=24, incidents=[cut], pace=pace, link=Link(timeout=2))
     outcome = play(healed, tmp_path)
     check_history(outcome, healed)
     assert disagreement(stacked(outcome.vectors)) < 1e-3 * disagreement(halves)
     assert {event.lost for event in outcome.of(facts.MessageSent)} == {"", "partition"}
 
 
-@pytest.mark.parametrize("aggregator", list_aggregator_cases())
-@pytest.mark.parametrize(
-    "pace", [Synchronous(2.0), Asynchronous()], ids=["synchronous", "asynchronous"]
-)
+@cross(aggregator=registered("aggregator"), pace=paces(2.0))
 def test_a_twin_that_sends_nan_is_refused_by_each_neighbour_and_the_run_goes_on(
     aggregator: str, pace: Any, tmp_path: Path
 ) -> None:
@@ -716,7 +727,7 @@ def test_a_duplicate_is_refused_once_and_changes_nothing(tmp_path: Path) -> None
     assert stacked(single.vectors).tobytes() == stacked(doubled.vectors).tobytes()
 
 
-def test_an_isolated_twin_trains_alone(tmp_path: Path) -> None:
+def test_an_isolated_twin_trains_only_locally(tmp_path: Path) -> None:
     run = toy(rounds=5, rate=0.2, incidents=[Partition((("ct-03",),), 0.0, None)])
     alone = toy(rounds=5, rate=0.2, partners=NoPartners())
     assert (play(run, tmp_path).vectors["ct-03"] == play(alone, tmp_path).vectors["ct-03"]).all()

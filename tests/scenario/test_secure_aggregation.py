@@ -79,8 +79,12 @@ def test_the_topology_command_says_who_finds_whose_values() -> None:
         return CliRunner().invoke(app, ["topology", str(file), "--audit", "10"]).stdout
 
     assert "after round 4: ct-01 those of ct-11;" in audit("torus-4x4")
-    assert "with masks: no twin can work out another's values in 10 rounds" in audit("complete-8")
-    assert "with masks: not possible, no sum of 3 neighbours for ct-01" in audit("ring-8")
+    assert "with secure_aggregation: no twin can work out another's values in 10 rounds" in audit(
+        "complete-8"
+    )
+    assert "with secure_aggregation: not possible, no sum of 3 neighbours for ct-01" in audit(
+        "ring-8"
+    )
 
 
 def test_a_run_that_gives_up_nearly_all_sums_is_degraded() -> None:
@@ -89,15 +93,15 @@ def test_a_run_that_gives_up_nearly_all_sums_is_degraded() -> None:
     for _ in range(9):
         assert not check.reasons
         check(SecureSumAborted(t=0, round=0, reason="unequal weights", silent=()))
-    assert check.reasons[0].startswith("9 of 10 sums given up (9 unequal weights)")
+    assert check.reasons[0].startswith("9 of 10 sums aborted (9 unequal weights)")
 
 
 def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(tmp_path: Path) -> None:
     leave = [{"kind": "leave", "twin": "ct-04", "at": 0.6}]
     ran = here(write_scenario(tmp_path, MASKED, incidents=leave), out=tmp_path / "run")
     assert ran.code == 0
-    assert "masks 3 of 7 sums given up (3 too few neighbours)" in ran.out
-    assert "3 of 7 sums given up" in ran.page
+    assert "masks 3 of 7 sums aborted (3 too few neighbours)" in ran.out
+    assert "3 of 7 sums aborted" in ran.page
     assert "no twin can work out" in ran.page.partition("</header>")[0]
     assert ran.summary["secure_aggregation"]["aborted_by_twin"] == {
         "ct-01": 1,

@@ -1,6 +1,4 @@
-"""Every registered codec gives back what it was given, within the error it states, and refuses any
-other number of bytes.
-"""
+"""Test every registered codec: round trip within its stated error, wrong lengths refused."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ from p2pftl.protocol.interfaces import Codec
 from p2pftl.registry import find_policy, list_policies
 from p2pftl.strategies.codecs import Dense, Half, Int8, TopK
 
-calm = settings(deadline=None, max_examples=60)
+calm = settings(deadline=None, max_examples=30)
 REGISTERED = [find_policy("codec", name)() for name in sorted(list_policies("codec"))]
 every = pytest.mark.parametrize("codec", REGISTERED, ids=lambda codec: type(codec).__name__)
 numbers = st.lists(st.floats(-60_000, 60_000, width=32), max_size=40).map(

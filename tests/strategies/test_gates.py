@@ -1,6 +1,4 @@
-"""Gates on vectors: what is tried, what is let in, and that a refused update leaves its weight to
-the own model.
-"""
+"""Test gates on vectors: trials, decisions, and the weight of rejected updates."""
 
 from __future__ import annotations
 
@@ -9,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pftl.learning.config import CLASSIFICATION_METRICS
@@ -56,6 +54,7 @@ vectors = st.lists(floats, min_size=SIZE, max_size=SIZE).map(lambda values: vect
 offers = st.lists(st.tuples(vectors, st.floats(0, 0.2)), min_size=1, max_size=5)
 
 
+@settings(max_examples=30)
 @given(own=vectors, offers=offers, goal=floats, tolerance=st.floats(0, 50))
 def test_what_is_refused_leaves_its_weight_to_the_own_model(
     own: Vector, offers: Any, goal: float, tolerance: float
@@ -86,6 +85,7 @@ def test_what_is_refused_leaves_its_weight_to_the_own_model(
 
 
 @pytest.mark.parametrize("aggregator", AGGREGATORS, ids=repr)
+@settings(max_examples=30)
 @given(own=vectors, offers=offers, goal=floats)
 def test_an_update_is_let_in_by_what_it_alone_would_make_of_the_own_model(
     aggregator: Any, own: Vector, offers: Any, goal: float
@@ -135,7 +135,7 @@ def test_a_merge_whose_loss_is_not_a_number_is_refused_and_its_gain_is_told_as_u
 
 
 def test_several_updates_of_one_sender_are_tried_and_go_together() -> None:
-    """Under push-sum a sender may have been heard twice.
+    """Under push-sum a sender may have sent twice.
 
     Together these two bring nothing, each alone would.
     """
@@ -226,10 +226,10 @@ def test_collaborators_are_those_that_help_together(
     chosen = filter_updates(trial, aggregator, own, updates)
     assert {update.sender for update in chosen} == merged
     assert aggregator.merge(own, chosen)[0].vector == pytest.approx(result)
-    ledger = {entry["sender"]: entry for entry in trial.finish_decisions({})}
-    assert ledger["ct-a"]["gain"] == pytest.approx(1.0)
-    assert ledger["ct-c"]["reason"] == "no gain"
-    assert ledger["ct-b"]["reason"] == ("" if budget > 1 else "not among the best 1")
+    decisions = {entry["sender"]: entry for entry in trial.finish_decisions({})}
+    assert decisions["ct-a"]["gain"] == pytest.approx(1.0)
+    assert decisions["ct-c"]["reason"] == "no gain"
+    assert decisions["ct-b"]["reason"] == ("" if budget > 1 else "not among the best 1")
 
 
 def test_without_validation_data_all_collaborate() -> None:

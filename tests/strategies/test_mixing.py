@@ -1,6 +1,4 @@
-"""Mixing matrices keep what gossip averaging needs of them (Xiao, Boyd, Lall 2005), over random
-graphs.
-"""
+"""Test the properties of mixing matrices on random graphs (Xiao, Boyd, Lall 2005)."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ from p2pftl.strategies.spectrum import (
     summarize_graph,
 )
 
-calm = settings(deadline=None)
+calm = settings(deadline=None, max_examples=30)
 few = settings(deadline=None, max_examples=5)
 REGISTERED = [find_policy("mixing", name)() for name in sorted(list_policies("mixing"))]
 

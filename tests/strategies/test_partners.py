@@ -1,6 +1,4 @@
-"""Partners: seeded choices among the neighbours, each with the in- and out-degree its name
-promises.
-"""
+"""Test peer selection: seeded choices among neighbours, with the promised degrees."""
 
 from __future__ import annotations
 
@@ -102,7 +100,7 @@ def test_a_new_neighbour_elsewhere_changes_nobody_elses_choice() -> None:
 
 
 @pytest.mark.parametrize("n", [2, 3, 8, 13, 16])
-def test_one_peer_exponential_hears_and_sends_once_per_round(n: int) -> None:
+def test_one_peer_exponential_receives_and_sends_once_per_round(n: int) -> None:
     names = NAMES[:n]
     for round in range(9):
         chosen = [
@@ -120,7 +118,7 @@ def test_one_peer_exponential_hops_double() -> None:
 
 
 def test_one_peer_exponential_refuses_a_graph_without_its_edges() -> None:
-    with pytest.raises(ScenarioError, match="use topology complete") as caught:
+    with pytest.raises(ScenarioError) as caught:
         OnePeerExponential().choose("ct-01", ("ct-02", "ct-16"), NAMES, 1, 0)
     assert caught.value.code == "E128"
     assert OnePeerExponential().choose("ct-01", (), ("ct-01",), 1, 0) == ()

@@ -1,4 +1,4 @@
-"""The page of a twin in the report: the life of its scanner, and the effect on the learning.
+"""Render a twin's page: the history of its scanner, and the effect on learning.
 
 The pages are files in the folder `twins/` of a run.
 """
@@ -146,7 +146,7 @@ def _render_device_figures(subject: TwinReport) -> str:
         else f"{scanner.images_arrived:,} arrived, {scanner.images_left_out:,} left out"
     )
     adaptations = (
-        f"adapted alone in {format_count(len(device.adaptations), 'round')}"
+        f"adapted locally in {format_count(len(device.adaptations), 'round')}"
         if device.adaptations
         else ""
     )

@@ -35,7 +35,7 @@ SPINNER_FRAMES = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"
 MAX_TICKER_NOTES = 5
 REFRESH_PER_SECOND = 4
 STATE_STYLES = {
-    "fitting": ("●", "cyan"),
+    "training": ("●", "cyan"),
     "waiting": ("○", "dim"),
     "merged": ("◆", "blue"),
     "done": ("✔", "green"),
@@ -178,7 +178,7 @@ class LiveDisplay:
             words = [
                 format_count(len(run_state.rows), "twin") + (f", {kind}" if kind else ""),
                 f"seed {plan.seed}",
-                *(["no exchange"] if plan.facts.get("exchange") is False else []),
+                *(["local-only baseline"] if plan.facts.get("exchange") is False else []),
                 *(["secure_aggregation"] if "secure_aggregation" in plan.facts else []),
                 *([f"epsilon {run_state.epsilon:.3g}"] if "dp_sgd" in plan.facts else []),
             ]
@@ -292,7 +292,7 @@ class _TwinTable:
         columns = [  # title, width, alignment, whether it is shown
             ("twin", self.name_width, "left", True),
             ("scanner", 0, "left", shows_scanners),
-            ("state", 12, "left", True),
+            ("state", 13, "left", True),
             ("round", max(5, round_width), "right", True),
             ("device", 14 if wide else 10, "left", has_devices),
             ("images", 6, "right", width >= 130 and has_image_counts),

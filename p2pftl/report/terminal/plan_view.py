@@ -1,4 +1,4 @@
-"""The plan of a run as a page for the terminal: graph, data, model, predicted cost, incidents."""
+"""Print the plan of a run: graph, data, model, predicted cost and incidents."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def print_plan(
         console: where to print, standard output if None
         method: the method, with the keys that make it up
         packing: how the twins would be packed into Ray actors on this machine
-        security: how messages are signed, encrypted and screened
+        security: how messages are signed, encrypted and filtered
     """
     screen = console or TerminalConsole()
     facts = plan.facts
@@ -60,7 +60,7 @@ def print_plan(
         screen.print(Text("note ", "yellow").append(note, "default"))
     warnings = list(facts.get("robustness", {}).get("warnings", ()))
     if facts.get("secure_aggregation", {}).get("exposed"):
-        warnings.append("masks do not hide every twin on this graph: see the rank audit above")
+        warnings.append("secure aggregation does not hide every twin: see the rank audit above")
     for warning in (*warnings, *list_noise_warnings(facts)):
         screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
 

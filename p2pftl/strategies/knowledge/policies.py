@@ -1,8 +1,7 @@
-"""Knowledge policies: what a twin learns from received models, on its own studies.
+"""Knowledge transfer: mutual learning, distillation, prototypes and closed-form heads.
 
-See ALGORITHMS.md §5. An aggregator merges the received models at the end of a round; a knowledge
-policy learns from them in the fit of the next round. They can be combined (merge and distil), or a
-twin only distils (`aggregator: keep_own`).
+An aggregator merges the received models at the end of a round; a knowledge policy learns from them
+in the next one. A twin can do both, or only distil (`aggregator: keep_own`).
 
 Some policies (`ParameterExtension`) share parameters that are not part of the model: these follow
 the model's in a twin's vector.
@@ -61,7 +60,7 @@ class Mutual:
 
     Attributes:
         kl_weight: weight of the KL terms beside the cross-entropy
-        keep: which of the two becomes the twin's model after the fit; in the paper the received one
+        keep: which of the two the twin keeps after training; in the paper the received one
     """
 
     kl_weight: Annotated[float, Interval(ge=0, le=100)] = 1.0
@@ -120,7 +119,7 @@ class GCML:
 
 @dataclass(frozen=True)
 class Distil:
-    """Learn from the received models' predictions for the twin's own images (distillation).
+    """Knowledge distillation: learn from the received models' predictions on local images.
 
     Added to the loss: weight T^2 KL(received || own) + features (1 - cosine similarity of
     embeddings).
@@ -157,7 +156,7 @@ class Distil:
 
 @dataclass(frozen=True)
 class Similar:
-    """KD-PDFL: before the fit, average with the received models, weighted by similarity.
+    """KD-PDFL: average with the received models by similarity, before local training.
 
     See Jeong, Kountouris 2023. Models are similar if their logits on the twin's own images are:
     D_ij is the 1-D Wasserstein distance between the logits of model j and the own ones, averaged
@@ -179,7 +178,7 @@ class Similar:
 
 @dataclass(frozen=True)
 class Proxy:
-    """ProxyFL: a private model that never leaves its twin learns beside a proxy that is shared.
+    """ProxyFL: train a private model jointly with a proxy model, and share only the proxy.
 
     See Kalra et al. 2023. L_private = (1 - share) CE + share KL(p_proxy || p_private), L_proxy = (1
     - share) CE + share KL(p_private || p_proxy). No gradient flows to the first argument of KL, and
@@ -275,8 +274,8 @@ class Prototypes:
     the neighbourhood weighted by W_ij and image counts; with `mixing: uniform` all images count
     alike. Added to the loss: weight times the mean squared error between embedding and C^c, 0 for a
     class without a prototype. The embedding is the input of the last layer. A twin computes its own
-    sums after each fit, from its training images without augmentation. A twin without images, or
-    whose fit diverged, passes on what it received.
+    sums after each local training, from its training images without augmentation. A twin without
+    images, or whose training diverged, passes on what it received.
 
     Attributes:
         weight: weight of the distance to the prototypes beside the cross-entropy
@@ -325,7 +324,7 @@ class Prototypes:
 
 
 class StatisticsHead(ParameterExtension, ABC):
-    """Base of the policies that compute the head from class statistics, see class_statistics.py."""
+    """Base class of closed-form heads, which are computed from class statistics."""
 
     share_model = True
     uses_embeddings = True
@@ -360,12 +359,12 @@ class StatisticsHead(ParameterExtension, ABC):
 
 @dataclass(frozen=True)
 class LdaHead(StatisticsHead):
-    """Replace the head by a linear classifier that is computed from all twins' embeddings.
+    """Closed-form head (LDA): compute the classifier from all twins' embedding statistics.
 
     So no twin's head prefers the classes that it has many images of. Beside its model a twin sends
     the sum of its embeddings and the number of its images per class, and the sum of their outer
     products over all classes. These add up over twins, so after a few merges a twin has nearly the
-    linear discriminant of all twins' images (see learning/distillation/class_statistics.py). The
+    LDA classifier of all twins' images (see learning/distillation/class_statistics.py). The
     twin is scored with this head; it is trained with an ordinary one, by gradient, so that the
     embeddings improve. After Fed3R (Fani et al. 2024: ridge regression on fixed features) and
     FedCGS (Guan et al. 2025: class statistics, once); new here: in every round, without a server.
@@ -374,8 +373,8 @@ class LdaHead(StatisticsHead):
         shrink: shrinkage of the covariance; 1 replaces it by what it is shrunk towards
         towards: what the covariance is shrunk towards: `identity`, a multiple of the identity, or
             `diagonal`, its own diagonal
-        renew: fraction of the merged statistics that a twin replaces by its own after each fit; a
-            smaller value reaches more distant twins and forgets more slowly
+        renew: fraction of the merged statistics that a twin replaces by its own after each local
+            training; a smaller value reaches more distant twins and forgets more slowly
         min_images_per_class: classes with fewer images at a twin are left out of what it sends
         mirror: whether to count each image a second time, mirrored left to right
     """
@@ -406,7 +405,7 @@ def draw_teacher(student: Student, teachers: Sequence[Teacher]) -> Teacher:
 
 @dataclass(frozen=True)
 class Fed3R(StatisticsHead):
-    """Fed3R: compute the head once from all twins' embeddings, then train from there.
+    """Fed3R: compute a closed-form head once from all twins' embeddings, then train it.
 
     See Fani et al. 2024 and, for `lda`, Guan et al. 2025 (FedCGS, with equal priors). In
     the first rounds twins do not train: they compute the embeddings of their images with the
@@ -415,7 +414,7 @@ class Fed3R(StatisticsHead):
     per class. From then on this head is trained and shared as the transfer policy says.
 
     Attributes:
-        solver: `ridge`: ridge regression of the classes; `lda`: the linear discriminant
+        solver: `ridge`: ridge regression of the classes; `lda`: linear discriminant analysis
         penalty: ridge penalty relative to the mean square of the embeddings, or the shrinkage of
             the covariance
         rounds: number of rounds in which only statistics are shared; 1 is enough with a cloud or on

@@ -35,7 +35,7 @@ _HIDDEN: Mapping[str, Any] = {"key": False}
 
 
 def make_default_phantoms() -> DataSource:
-    """Return phantoms with every kind of lesion; no patient is involved."""
+    """Return synthetic CT with every kind of lesion; no patient is involved."""
     return SyntheticCT(task="lesion_type", patients=32)
 
 
@@ -44,8 +44,7 @@ class UniversalFusion:
     """Average the encoders of the twins, and improve the mean by distillation.
 
     The mean learns to give the same features as each twin's encoder, on images that no twin has
-    (ALGORITHMS.md section 8). The cloud accepts encoders only, no labels, heads or images of a
-    twin.
+    (docs/universal.md). The cloud accepts only encoders: no labels, heads or images.
 
     Attributes:
         mode: `average`: only the mean; `distil`: with distillation
@@ -55,7 +54,7 @@ class UniversalFusion:
         masked: weight of an additional masked-image loss; 0: none
         unit: as `unit` of the task `masked`, for that loss
         ratio: as `ratio` of the task `masked`, for that loss
-        images: data source for the distillation; its labels are not used; phantoms by default
+        images: data source for the distillation; its labels are not used; synthetic CT by default
     """
 
     mode: Literal["average", "distil"] = "distil"
@@ -81,7 +80,7 @@ class UniversalFusion:
         twin_places: Collection[ImageLocation],
         progress: Callable[[int, int], None],
     ) -> Coordinator:
-        """Return the policy with its images listed; phantoms are drawn now.
+        """Return the policy with its images listed; synthetic ones are drawn now.
 
         Raises:
             DataError: E306 if a twin has one of the images too
@@ -108,7 +107,7 @@ class UniversalFusion:
                 codes.PATIENT_IDENTITY,
                 f"{common} of the cloud's images belong to a twin",
                 where="cloud.images",
-                fix="use other images, or leave `images` out to use phantoms",
+                fix="use other images, or leave `images` out to use synthetic CT",
             )
         return replace(prepared, samples=samples)
 

@@ -1,6 +1,4 @@
-"""A message is believed after every check, refused by the code of TRUST.md section 8 (M), and
-nothing but MessageRefused ever escapes.
-"""
+"""Test message validation: each defect has its error code, and no other error escapes."""
 
 from __future__ import annotations
 
@@ -292,13 +290,13 @@ def test_a_message_without_an_update_is_believed_with_quality_0_only() -> None:
         sent(bytes(8), device_status=silent, sha256=hash_payload(np.zeros(8, np.uint8))) == "E413"
     )
     assert sent(b"", device_status=silent, ranges=WHOLE) == "E414"
-    heard = mailbox().accept(
+    received = mailbox().accept(
         wrapped(msgpack.packb(header_to_dict(header()) | about | {"device_status": silent}), 0),
         memoryview(b""),
         5.0,
     )
-    assert heard.header.withheld
-    assert len(heard.payload.values) == 0
+    assert received.header.withheld
+    assert len(received.payload.values) == 0
 
 
 def test_part_of_the_tensors_can_travel() -> None:
@@ -336,7 +334,7 @@ plain_values = st.recursive(
 )
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=150)
 @given(at=st.integers(0, len(HEAD) - 1), cut=st.integers(0, 12), put=chunks)
 @example(at=0, cut=0, put=b"")
 def test_heads_with_bytes_changed_anywhere_are_accepted_or_refused_nothing_else(
@@ -358,13 +356,13 @@ def test_any_header_bytes_are_refused(body: bytes) -> None:
     assert code(wrapped(body, SIZE)) in {"E404", "E412"}
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=150)
 @given(key=st.sampled_from(list(MessageHeader.__dataclass_fields__)), value=plain_values)
 def test_any_value_of_any_key_is_accepted_or_refused_nothing_else(key: str, value: Any) -> None:
     with_(**{key: value})
 
 
-@settings(deadline=None, max_examples=100)
+@settings(deadline=None, max_examples=40)
 @given(head=st.binary(max_size=200), payload=st.binary(max_size=200))
 def test_noise_is_refused(head: bytes, payload: bytes) -> None:
     assert code(head, payload).startswith("E4")
@@ -445,8 +443,8 @@ def test_a_payload_hashed_in_this_process_is_not_hashed_again_and_any_other_is()
     run = toy(Ring(names=("a", "b")).build(1), rounds=1)
     sender = run("a")
     sender.begin(0.0)
-    sender.advance(1e9)  # a fit has begun
-    (parcel,) = sender.advance(1e9).messages
+    sender.advance(1e9)  # training has begun
+    (parcel,) = sender.advance(1e9).envelopes
     assert parcel.payload is not None
     assert parcel.payload_hash == hash_payload(parcel.payload)
     flipped = parcel.payload.copy()

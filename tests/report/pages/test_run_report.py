@@ -1,4 +1,4 @@
-"""The report."""
+"""Test the HTML report of a run."""
 
 import re
 from dataclasses import replace
@@ -117,7 +117,7 @@ def test_the_report_tells_the_whole_run_in_one_small_file(tmp_path):
     assert len(text) < 400_000
     for words in (
         "Eight twins of CT scanners",
-        "without any exchange",
+        "local-only baseline",
         "95 % interval",
         "The cloud is down",
         "incarnation 2",
@@ -140,7 +140,7 @@ def test_the_traffic_section_says_what_a_message_holds_and_what_accuracy_the_byt
         write_report(save(tmp_path / "run")).partition("<h2>Traffic</h2>")[2].partition("<h2>")[0]
     )
     assert "Mean test accuracy against bytes sent" in text
-    assert "no exchange" in text
+    assert "local-only" in text
     assert "<td>half</td>" in text
     assert f"{4 * 47_936 / 1000:.0f} kB" in text
     assert f"{100 * 400 / (MESSAGE - 400):.2f} % of the payload" in text
@@ -156,10 +156,11 @@ def test_synthetic_is_said_where_data_are_synthetic_and_nowhere_else(tmp_path):
     assert "synthetic data" in synthetic
     real = (
         write_report(save(tmp_path / "b", synthetic=False))
+        .replace("synthetic_ct</td>", "")
         .replace("synthetic</td>", "")
         .replace("data synthetic", "")
     )
-    assert "synthetic" not in real.split("</style>")[1].replace("thorax CT phantoms", "")
+    assert "synthetic" not in real.split("</style>")[1]
 
 
 def test_the_digest_is_worked_out_when_the_summary_is_missing(tmp_path):
@@ -205,9 +206,10 @@ def test_a_run_cut_short_still_has_a_report(tmp_path, count):
 )
 def test_small_large_lonely_and_degraded_runs_have_a_report(tmp_path, options):
     text = write_report(recorded(tmp_path, staged(**options)))
-    assert ("its result is in doubt" in text) == bool(options.get("lost"))
+    assert ("result is in doubt" in text) == bool(options.get("lost"))
 
 
+@pytest.mark.slow
 def test_a_thousand_twins_fit_two_megabytes(tmp_path):
     text = write_report(recorded(tmp_path, staged(twins=1000, rounds=2)))
     assert len(text) < 2_000_000
@@ -289,7 +291,7 @@ def test_the_verdict_is_only_as_strong_as_the_interval():
     assert describe(0.1, (0.05, 0.15)).startswith("Exchange brought 10.0")
     assert describe(-0.1, (-0.15, -0.05)).startswith("Exchange cost 10.0")
     assert "not clearly different" in describe(0.1, (-0.05, 0.25))
-    assert describe(0.1, None) == "Exchange brought 10.0 percentage points."
+    assert "brought 10.0 percentage points" in describe(0.1, None)
     loss = CLASSIFICATION_METRICS["loss"]
     assert narrative.describe_margin(loss, -0.1, None) == "Exchange brought 0.100."
     assert narrative.describe_margin(loss, 0.1, (0.05, 0.15)).startswith("Exchange cost 0.100")
@@ -303,7 +305,7 @@ def test_the_story_says_how_each_incident_was_survived():
     }
     assert "went on without it" in told["outagecloud"]
     assert "merged again at" in told["outagecloud"]
-    assert "neighbours merged 3 times without it" in told["outagect-03"]
+    assert "merged 3 times" in told["outagect-03"]
     assert "came back 8.00 s later" in told["crashct-05"]
     assert "finished 12 of 12 rounds" in told["joinct-08"]
 

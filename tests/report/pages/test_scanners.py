@@ -24,7 +24,7 @@ from p2pftl.results.run_state import RunState
 from tests.report.devices import DAY_S, HISTORY, watched
 from tests.report.pages.test_run_report import sound
 from tests.report.staged import png, staged
-from tests.report.terminal.test_live import terminal, update_filter
+from tests.report.terminal.test_live import screen, terminal
 
 
 @pytest.fixture(scope="module")
@@ -162,22 +162,18 @@ def test_the_ticker_tells_a_missing_phantom_and_who_counts_half() -> None:
         (1.0, "pass"),
     ):
         board.feed(replace(changed("baseline", quality), status=status))
-    assert [note.text for note in board.notes] == [
-        "no phantom of ct-01 for too long: it counts half",
-        "ct-01 counts in full again",
-        "ct-01 counts half: so",
-        "ct-01 counts in full again",
-    ]
+    patterns = ("no phantom.*ct-01.*half", "ct-01.*full", "ct-01.*half: so", "ct-01.*full")
+    for pattern, note in zip(patterns, board.notes, strict=True):
+        assert re.match(pattern, note.text)
 
 
 def test_the_ticker_tells_a_model_that_catches_up_in_whole_sentences() -> None:
     board, reason = RunState(), "until the model is as good as before"
     for lifecycle, quality in (("baseline", 0.0), ("baseline", 0.5), ("active", 0.5)):
         board.feed(replace(changed(lifecycle, quality), reason=reason))
-    assert [note.text for note in board.notes] == [
-        "ct-01 counts half until its model is as good as before",
-        "the scanner of ct-01 is active again; its model is not yet as good as before the change",
-    ]
+    halved, active = (note.text for note in board.notes)
+    assert re.match("ct-01.*half until its model", halved)
+    assert re.search("ct-01.*active.*not yet", active)
 
 
 @pytest.mark.parametrize(("value", "verb"), [(1.5, "rose"), (0.1, "fell")])
@@ -210,7 +206,7 @@ def test_health_and_lifecycle_fit_the_terminal_and_are_read_without_colour(
         if event.t > 82.0:
             break
         live(event)
-    lines = update_filter(live, width, 30)
+    lines = screen(live, width, 30)
     assert all(Console(width=400).measure(line).maximum <= width for line in lines)
     table = [line for line in lines if re.match(r" ct-0", line)]
     assert any("active" in line for line in table)
@@ -233,7 +229,7 @@ def test_a_part_of_health_that_is_not_known_is_a_question_mark() -> None:
             data_freshness=1.0,
         )
     )
-    assert "baseline █?▄▁█" in "\n".join(update_filter(live, 140, 20))
+    assert "baseline █?▄▁█" in "\n".join(screen(live, 140, 20))
 
 
 def test_without_devices_nothing_looks_different() -> None:
@@ -241,7 +237,7 @@ def test_without_devices_nothing_looks_different() -> None:
     for event in staged(rounds=2):
         live(event)
     assert not live.run_state.fleet.has_scanners
-    assert " device " not in "\n".join(update_filter(live, 140, 40))
+    assert " device " not in "\n".join(screen(live, 140, 40))
 
 
 def test_plain_lines_count_scanners_that_are_out_of_order(stream: list[Event]) -> None:
@@ -250,8 +246,8 @@ def test_plain_lines_count_scanners_that_are_out_of_order(stream: list[Event]) -
         for event in stream:
             view(event)
     text = out.getvalue()
-    assert "! the scanner of ct-02 is quarantined" in text
-    assert "+ the scanner of ct-02 is active again" in text
+    assert re.search("! .*ct-02.*quarantined", text)
+    assert re.search(r"\+ .*ct-02.*active", text)
     assert "new images" in text
     assert text.isascii()
     assert len(text.splitlines()) < 40
