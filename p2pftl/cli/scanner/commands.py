@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -39,8 +38,6 @@ DEFAULT_HISTORY_KINDS = (
     "happened",
     "quarantine",
     "model_flag",
-    "desired",
-    "acknowledged",
 )
 
 app = typer.Typer(
@@ -51,13 +48,6 @@ app = typer.Typer(
         " twin simulate --out DIR[/bold]."
     ),
 )
-
-
-class ExportFormat(StrEnum):
-    """Formats of an export."""
-
-    json = "json"
-    dtdl = "dtdl"
 
 
 Place = Annotated[
@@ -218,20 +208,12 @@ def dose(place: Place, name: AnyName = None) -> int:
 
 
 @app.command()
-def export(
-    place: Place,
-    name: Name,
-    format: Annotated[
-        ExportFormat,
-        typer.Option(help="json: an Eclipse Ditto thing; dtdl: the model of every twin."),
-    ] = ExportFormat.json,
-    local: Local = False,
-) -> int:
-    """Print a scanner's state for other programs, with unit, time and source of every value."""
+def export(place: Place, name: Name, local: Local = False) -> int:
+    """Print a scanner's state as JSON, with unit, time and source of every value."""
     from p2pftl.scanner.state import text_view
 
     log = text_view.load_twin_log(place, name)
-    print_text(text_view.export_device(log, format.value, include_private=local))
+    print_text(text_view.export_device(log, include_private=local))
     return 0
 
 

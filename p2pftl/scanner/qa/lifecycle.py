@@ -11,14 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from p2pftl import codes
 from p2pftl.errors import UsageError
 from p2pftl.scanner.qa.verdicts import QaPolicy, QaStatus
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.log import DeviceLog
-from p2pftl.scanner.state.schema import STATE_SCHEMA
 
 LIFECYCLE_TRANSITIONS: Mapping[str, frozenset[str]] = {
     "commissioning": frozenset({"baseline", "quarantined", "offline", "retired", "maintenance"}),
@@ -160,36 +158,6 @@ def record_maintenance(
         )
     service = {"kind": kind, "part": part, "by": by, "note": note, "downtime_h": downtime_h}
     log.record("maintained", t, source, service)
-
-
-def record_advice(log: DeviceLog, t: float, path: str, value: Any, reason: str) -> None:
-    """Record an advised value for the staff at the scanner.
-
-    Raises:
-        UsageError: E613 if `path` is not a configuration value or `value` is None
-    """
-    if path not in STATE_SCHEMA or not path.startswith("config.") or value is None:
-        raise UsageError(
-            codes.INVALID_OPTIONS, f"{path} cannot be advised", fix="allowed: a value of config.*"
-        )
-    log.record("desired", t, "log", {"path": path, "v": value, "reason": reason})
-
-
-def acknowledge_advice(log: DeviceLog, t: float, path: str, by: str, *, accepted: bool) -> None:
-    """Record a human's answer to an advised value; the value itself does not change.
-
-    Raises:
-        UsageError: E613 if nothing was advised at `path` or `by` is empty
-    """
-    if path not in log.state.desired:
-        raise UsageError(
-            codes.INVALID_OPTIONS, f"no value was advised for {path}", fix="record an advice first"
-        )
-    if not by:
-        raise UsageError(
-            codes.INVALID_OPTIONS, "an answer to an advice needs a name", fix="say who answers"
-        )
-    log.record("acknowledged", t, "manual", {"path": path, "by": by, "accepted": accepted})
 
 
 def compute_device_quality(state: DeviceState, *, stale: bool = False) -> float:

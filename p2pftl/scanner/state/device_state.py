@@ -3,10 +3,6 @@
 The state is computed from the device's log and never set directly:
 
     state = apply_fact(state, fact)
-
-It has the shape of an Eclipse Ditto thing: static attributes, and features with properties and
-desired properties. The twin only advises: it records a desired value, and a human acknowledges it.
-The property itself changes when new data from the device show the change.
 """
 
 from __future__ import annotations
@@ -58,26 +54,6 @@ class ValueRecord:
 
 
 @dataclass(frozen=True)
-class DesiredValue:
-    """A value that the twin advises, and the answer of the staff.
-
-    Attributes:
-        t: time of the advice, s
-        by: who answered, "" before an answer
-        at: time of the answer, s
-        accepted: whether the advice was accepted
-    """
-
-    advised_value: Any
-    unit: str
-    t: float
-    reason: str
-    by: str = ""
-    at: float | None = None
-    accepted: bool | None = None
-
-
-@dataclass(frozen=True)
 class DeviceState:
     """The state of a device, computed from its log.
 
@@ -85,7 +61,6 @@ class DeviceState:
         name: name of the twin, never a serial number
         revision: number of facts applied so far
         records: path in `STATE_SCHEMA` -> value
-        desired: path -> advised value
         maintenance: recorded services, oldest first
         quarantine: time windows {since, until, reason} whose images must not be used
         wear: constants of this device's tube
@@ -97,7 +72,6 @@ class DeviceState:
     name: str = ""
     revision: int = 0
     records: Mapping[str, ValueRecord] = field(default_factory=dict)
-    desired: Mapping[str, DesiredValue] = field(default_factory=dict)
     maintenance: tuple[Mapping[str, Any], ...] = ()
     quarantine: tuple[Mapping[str, Any], ...] = ()
     wear: TubeConstants = field(default_factory=TubeConstants)
@@ -291,25 +265,6 @@ def _apply_maintained(state: DeviceState, fact: DeviceFact) -> DeviceState:
     return _set_values(replace(state, maintenance=(*state.maintenance, service)), fact, values)
 
 
-def _apply_desired(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply an advised value: {path, v, reason}."""
-    path = fact.data["path"]
-    advice = DesiredValue(fact.data["v"], STATE_SCHEMA[path].unit, fact.t, str(fact.data["reason"]))
-    return replace(state, desired={**state.desired, path: advice})
-
-
-def _apply_acknowledged(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply a human's answer to an advised value: {path, by, accepted}."""
-    path = fact.data["path"]
-    advice = replace(
-        state.desired[path],
-        by=str(fact.data["by"]),
-        at=fact.t,
-        accepted=bool(fact.data["accepted"]),
-    )
-    return replace(state, desired={**state.desired, path: advice})
-
-
 def _apply_quarantine(state: DeviceState, fact: DeviceFact) -> DeviceState:
     """Apply a quarantine window: {since, until, reason}; `until` is None while it is open.
 
@@ -347,8 +302,6 @@ FACT_HANDLERS = {
     "qa": _apply_qa,
     "lifecycle": _apply_lifecycle,
     "maintained": _apply_maintained,
-    "desired": _apply_desired,
-    "acknowledged": _apply_acknowledged,
     "quarantine": _apply_quarantine,
     "happened": _apply_happened,
     "model_flag": _apply_model_flag,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -11,7 +12,6 @@ from typing import Any
 from p2pftl import codes
 from p2pftl.errors import CheckpointError, UsageError, suggest_name
 from p2pftl.metrics import describe_model_flag
-from p2pftl.scanner.state import export
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.exam_doses import Quartiles, read_exam_doses, summarize_protocol_doses
 from p2pftl.scanner.state.log import DeviceLog, DeviceLogEntry, load_device_log
@@ -103,12 +103,6 @@ def format_device_state(
     lines = [f"{state.name}: {state.lifecycle}" + (f", {reason}" if reason else "")]
     for feature in ("attributes", *FEATURES):
         lines += _format_feature(state, feature, calendar, include_private)
-    for path, advice in state.desired.items():
-        answer = "no answer yet"
-        if advice.at is not None:
-            answer = f"{'accepted' if advice.accepted else 'declined'} by {advice.by}"
-        value = f"{_format_state_value(advice.advised_value)} {advice.unit}".rstrip()
-        lines += ["", f"advised: {path} = {value} ({advice.reason}); {answer}"]
     return "\n".join(lines)
 
 
@@ -171,17 +165,32 @@ def format_device_history(
     return "\n".join(_format_log_line(entry, calendar) for entry in entries[-last:])
 
 
-def export_device(log: DeviceLog, format: str = "json", *, include_private: bool = False) -> str:
-    """Export a device as json (an Eclipse Ditto thing) or dtdl (the model of every twin).
+def export_device(log: DeviceLog, *, include_private: bool = False) -> str:
+    """Return a device's state as JSON; each value, also a missing one, has unit, time and source.
 
-    Raises:
-        UsageError: E613 for an unknown format
+    `PRIVATE_PATHS` are left out unless `include_private` is set.
     """
-    if format == "json":
-        return export.export_ditto_json(log, include_private=include_private)
-    if format == "dtdl":
-        return export.export_dtdl_model()
-    raise UsageError(codes.INVALID_OPTIONS, f"no such format: {format}", fix="allowed: json, dtdl")
+    state = log.state
+    values = {}
+    for path, field in STATE_SCHEMA.items():
+        if include_private or path not in PRIVATE_PATHS:
+            record = state.get_record(path)
+            values[path] = {
+                "value": record.recorded_value,
+                "unit": record.unit,
+                "t": record.t,
+                "source": record.source,
+                "quality": record.quality,
+                "description": field.about,
+            }
+    document = {
+        "name": state.name,
+        "log": {"entries": len(log), "head": log.head_hash},
+        "values": values,
+        "maintenance": [dict(service) for service in state.maintenance],
+        "quarantine": [dict(window) for window in state.quarantine],
+    }
+    return json.dumps(document, indent=2, allow_nan=False)
 
 
 def verify_device_log(place: Path, name: str, *, expected: str = "") -> str:
@@ -223,12 +232,6 @@ def _describe_fact(kind: str, data: Mapping[str, Any]) -> str:
             return "closed" if data["until"] is not None else f"open: {data['reason']}"
         case "model_flag":
             return f"{'raised' if data['up'] else 'cleared'}: {describe_model_flag(data)}"
-        case "desired":
-            return f"{data['path']} = {_format_state_value(data['v'])}: {data['reason']}"
-        case "acknowledged":
-            return (
-                f"{data['path']} {'accepted' if data['accepted'] else 'declined'} by {data['by']}"
-            )
         case "exam":
             replaces = f"; replaces the {data['replaces']}" if "replaces" in data else ""
             return _describe_exam(data["dose"]) + replaces

@@ -86,11 +86,7 @@ def test_history_tells_the_story_and_counts_what_it_leaves_out(demo: Path) -> No
 
 
 def test_an_export_is_json(demo: Path) -> None:
-    assert json.loads(run_twin_command("export", demo, "ct-01")[1])["thingId"] == "p2pftl:ct-01"
-    assert (
-        json.loads(run_twin_command("export", demo, "ct-01", "--format", "dtdl")[1])[0]["@type"]
-        == "Interface"
-    )
+    assert json.loads(run_twin_command("export", demo, "ct-01")[1])["name"] == "ct-01"
 
 
 def test_verify_takes_the_head_it_printed_and_refuses_a_changed_entry(

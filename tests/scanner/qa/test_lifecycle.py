@@ -1,6 +1,4 @@
-"""Life and trust of a device: steps it has, advice that only a human answers, windows that reach
-back.
-"""
+"""Lifecycle of a device: transitions, services and quarantine windows."""
 
 import itertools
 
@@ -19,11 +17,9 @@ from p2pftl.scanner.qa.lifecycle import (
     LIFECYCLE_TRANSITIONS,
     SERVICE_KINDS,
     LifecycleTransition,
-    acknowledge_advice,
     compute_device_quality,
     decide_transition,
     is_quarantined,
-    record_advice,
     record_maintenance,
     record_transition,
 )
@@ -151,34 +147,6 @@ def test_who_just_rejoined_is_half_trusted_until_the_next_phantom():
     assert compute_device_quality(log.state) == 0.5
     phantom(log, 5.0, "pass")
     assert compute_device_quality(log.state) == 1.0
-
-
-def test_an_advice_waits_for_a_human_and_never_acts():
-    log = active()
-    log.record("observed", 3.0, "header", {"values": {"config.mas": 100.0}})
-    record_advice(log, 4.0, "config.mas", 120.0, "noise 12 % above baseline")
-    assert log.state.desired["config.mas"].at is None
-    acknowledge_advice(log, 5.0, "config.mas", "physicist", accepted=True)
-    assert log.state.get("config.mas") == 100.0
-    log.record("observed", 6.0, "header", {"values": {"config.mas": 120.0}})
-    assert log.state.get("config.mas") == 120.0
-
-
-@pytest.mark.parametrize(
-    "wrong", [("qa.status", "pass"), ("config.colour", 1), ("config.mas", None)]
-)
-def test_what_is_no_setting_of_the_device_cannot_be_advised(wrong):
-    with pytest.raises(UsageError, match="E613"):
-        record_advice(active(), 4.0, *wrong, "test")
-
-
-def test_nobody_acknowledges_what_was_not_advised_or_without_a_name():
-    log = active()
-    with pytest.raises(UsageError, match="E613"):
-        acknowledge_advice(log, 4.0, "config.mas", "physicist", accepted=True)
-    record_advice(log, 4.0, "config.mas", 120.0, "noise")
-    with pytest.raises(UsageError, match="E613"):
-        acknowledge_advice(log, 4.0, "config.mas", "", accepted=True)
 
 
 def test_services_are_recorded_in_order_and_only_known_ones():

@@ -37,10 +37,6 @@ def story():
         "manual",
         {"kind": "air_cal", "part": "", "by": "service", "note": "", "downtime_h": 4},
     )
-    log.record("desired", 6.0, "log", {"path": "config.mas", "v": 150.0, "reason": "noise"})
-    log.record(
-        "acknowledged", 7.0, "manual", {"path": "config.mas", "by": "physicist", "accepted": True}
-    )
     log.record("happened", 8.0, "sim", {"kind": "ring", "text": "ring"})
     return log
 
@@ -141,13 +137,6 @@ def test_a_tube_cools_between_exposures_whatever_the_calendar_says():
             heat * (1 + math.exp(-TubeConstants().cooling * 3600)), rel=0.02
         )
         assert log.state.get_record("tube.heat_J").t == begin + 3610
-
-
-def test_an_advice_changes_nothing_but_the_advice():
-    state = story().state
-    wish = state.desired["config.mas"]
-    assert (wish.advised_value, wish.by, wish.accepted) == (150.0, "physicist", True)
-    assert state.get("config.mas") is None
 
 
 @pytest.mark.parametrize(

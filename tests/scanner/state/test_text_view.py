@@ -8,9 +8,9 @@ import pytest
 from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import ScheduledFault
-from p2pftl.scanner.state import export, text_view
+from p2pftl.scanner.state import text_view
 from p2pftl.scanner.state.log import DeviceLog, append_log_entries
-from p2pftl.scanner.state.schema import FEATURES, PRIVATE_PATHS, STATE_SCHEMA
+from p2pftl.scanner.state.schema import PRIVATE_PATHS, STATE_SCHEMA
 
 SECRET = "0123456789abcdef"
 
@@ -38,55 +38,32 @@ def folder(device, tmp_path):
     return tmp_path
 
 
-def test_an_export_is_a_ditto_thing_with_every_value_or_that_it_is_missing(device):
-    thing = json.loads(export.export_ditto_json(device.log))
-    assert thing["thingId"] == "p2pftl:ct-03"
-    assert thing["features"].keys() == set(FEATURES)
-    leaf = thing["features"]["qa"]["properties"]["last"]["mean"]
-    assert leaf.keys() == {"v", "unit", "t", "source", "quality"}
-    assert thing["features"]["config"]["properties"]["pitch"] == {
-        "v": None,
+def test_an_export_has_every_value_or_says_that_it_is_missing(device):
+    document = json.loads(text_view.export_device(device.log))
+    state, values = device.log.state, document["values"]
+    assert document["name"] == "ct-03"
+    assert document["log"] == {"entries": len(device.log), "head": device.log.head_hash}
+    assert values.keys() == STATE_SCHEMA.keys() - set(PRIVATE_PATHS)
+    assert values["qa.last.mean"]["value"] == state.get("qa.last.mean")
+    assert values["qa.last.mean"]["unit"] == "HU"
+    assert values["config.pitch"] == {
+        "value": None,
         "unit": "",
         "t": 0.0,
         "source": "header",
         "quality": "missing",
+        "description": STATE_SCHEMA["config.pitch"].about,
     }
-    assert thing["features"]["config"]["properties"]["wed_mm"]["quality"] == "missing"
-    assert thing["_revision"] == thing["_log"]["entries"] == len(device.log)
-    assert (
-        len(thing["features"]["maintenance"]["properties"]["records"])
-        == len(device.log.state.maintenance)
-        > 0
-    )
+    assert values["config.wed_mm"]["quality"] == "missing"
+    assert len(document["maintenance"]) == len(state.maintenance) > 0
+    assert len(document["quarantine"]) == len(state.quarantine) > 0
 
 
 def test_serial_numbers_and_dates_stay_in_the_twin(device):
-    assert SECRET not in export.export_ditto_json(device.log)
+    assert SECRET not in text_view.export_device(device.log)
     assert SECRET not in text_view.format_device_state(device.log.state)
-    assert SECRET in export.export_ditto_json(device.log, include_private=True)
+    assert SECRET in text_view.export_device(device.log, include_private=True)
     assert set(PRIVATE_PATHS) < STATE_SCHEMA.keys()
-
-
-def test_the_model_is_sound_dtdl():
-    interfaces = json.loads(export.export_dtdl_model())
-    ids = {interface["@id"] for interface in interfaces}
-    assert all(re.fullmatch(r"dtmi:[a-z0-9]+(:[a-z0-9]+)*;1", name) for name in ids)
-    for interface in interfaces:
-        names = [content["name"] for content in interface["contents"]]
-        assert len(names) == len(set(names))
-        assert all(
-            re.fullmatch(r"[a-zA-Z]([a-zA-Z0-9_]{0,510}[a-zA-Z0-9])?", name) for name in names
-        )
-        assert {content["@type"] for content in interface["contents"]} <= {
-            "Property",
-            "Telemetry",
-            "Component",
-            "Command",
-        }
-        for content in interface["contents"]:
-            assert content["@type"] != "Component" or content["schema"] in ids
-    described = sum(len(interface["contents"]) for interface in interfaces[1:])
-    assert described == len(STATE_SCHEMA) - len(PRIVATE_PATHS)
 
 
 def test_show_says_state_values_units_and_sources(device):
@@ -126,7 +103,7 @@ def test_history_tells_the_story_in_order_and_can_be_narrowed(device):
     ):
         assert story.index(earlier) < story.index(later)
     assert len(text_view.format_device_history(device.log, last=3).splitlines()) == 3
-    assert "no entries" in text_view.format_device_history(device.log, kinds=("desired",))
+    assert "no entries" in text_view.format_device_history(device.log, kinds=("model_flag",))
 
 
 def test_a_log_in_a_folder_is_found_verified_and_exported(folder, device):
@@ -134,10 +111,7 @@ def test_a_log_in_a_folder_is_found_verified_and_exported(folder, device):
     assert log.state == device.log.state
     assert device.log.head_hash in text_view.verify_device_log(folder, "ct-03")
     assert "as expected" in text_view.verify_device_log(folder, "ct-03", expected=log.head_hash)
-    assert json.loads(text_view.export_device(log))["thingId"] == "p2pftl:ct-03"
-    assert json.loads(text_view.export_device(log, "dtdl"))[0]["@type"] == "Interface"
-    with pytest.raises(UsageError, match="E613"):
-        text_view.export_device(log, "xml")
+    assert json.loads(text_view.export_device(log))["name"] == "ct-03"
     with pytest.raises(UsageError, match=r"E613.*did you mean ct-03"):
         text_view.load_twin_log(folder, "ct-04")
     with pytest.raises(CheckpointError, match="E501"):
