@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from p2pftl import codes, events
 from p2pftl.errors import CheckpointError, UsageError, suggest_name
 from p2pftl.inference import trained_model
+from p2pftl.optional import require_extra
 from p2pftl.policy_files import PolicyFile, provide_policy_file
 from p2pftl.report.figures import Figure, list_figures
 from p2pftl.report.html import escape_text, make_html_table
@@ -387,11 +388,9 @@ def _restore_torch_settings() -> Iterator[None]:
 
 
 def _make_table(rows: list[Any], columns: list[str] | None) -> DataFrame:
-    try:
-        import pandas  # an extra of its own
-    except ImportError:
-        fix = 'pip install "p2pftl[pandas]"'
-        raise UsageError(codes.CANNOT_USE_MODEL, "tables need pandas", fix=fix) from None
+    require_extra("pandas", "a table")
+    import pandas
+
     return pandas.DataFrame(rows, columns=columns)
 
 

@@ -24,6 +24,7 @@ from typing import Any, cast
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.optional import suggest_install
 
 CODE_FOLDER = "code"
 """Folder beside a resolved scenario with copies of the policy files that it names."""
@@ -300,7 +301,10 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
         fix = "correct the error in the file"
         if isinstance(error, ImportError):
+            neighbour = Path(file.path).parent / (error.name or "")
+            is_neighbour = neighbour.is_dir() or Path(f"{neighbour}.py").is_file()
             fix = "the file can import installed packages, but not other files beside it"
+            fix = fix if is_neighbour else suggest_install(error) or fix
         raise ScenarioError(
             codes.USER_CODE_NOT_LOADED,
             f"cannot be imported: {type(error).__name__} at {place}: {text}",

@@ -8,7 +8,6 @@ import logging
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.inference.trained_model import TrainedModel, make_write_error
+from p2pftl.optional import require_extra
 from p2pftl.runner.model_card import CARD_KEY
 from p2pftl.tasks.probes import TOLERANCE
 
@@ -43,10 +43,8 @@ def export_model(model: TrainedModel, format: str, folder: Path) -> tuple[Path, 
         P2pftlError: E620 if the network cannot be converted, or would answer otherwise; E510 if
             the file cannot be written
     """
-    if format == "onnx" and not all(map(find_spec, ("onnxscript", "onnxruntime"))):
-        raise UsageError(
-            codes.CANNOT_USE_MODEL, "ONNX needs more packages", fix='pip install "p2pftl[onnx]"'
-        )
+    if format == "onnx":
+        require_extra("onnx", "the ONNX export")
     file = folder / f"{model.path.stem}{FORMATS[format][0]}"
     try:
         make_private_folder(folder)

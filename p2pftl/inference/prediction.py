@@ -26,10 +26,10 @@ from p2pftl.data.sources.domains import convert_to_grey
 from p2pftl.data.sources.image_file import inspect_image, read_grey_image
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
-from p2pftl.data.sources.volumes import require_volume_readers
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.data.volumes.grid import choose_grid, find_box, resample, shift_affine
 from p2pftl.data.volumes.mask_writer import write_masks
+from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFiles, VolumeFinder, identify_files
 from p2pftl.errors import DataError
 from p2pftl.inference.trained_model import TrainedModel

@@ -16,8 +16,9 @@ from pydantic import ValidationInfo
 from pydantic_core import CoreSchema, core_schema
 
 from p2pftl import codes
-from p2pftl.errors import P2pftlError, ScenarioError, suggest_name
+from p2pftl.errors import P2pftlError, suggest_name
 from p2pftl.learning.config import Backbone, CustomModelSpec
+from p2pftl.optional import format_install_command
 from p2pftl.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
 from p2pftl.scenario.parsing.dataclass_forms import (
     Section,
@@ -118,20 +119,24 @@ def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | None:
         key: key of the reference, for errors
     """
     module = reference.partition(":")[0]
-    try:
-        if "." in module.removesuffix(".py"):
-            if not _is_installed(module.partition(".")[0]):
-                raise ScenarioError(
-                    codes.USER_CODE_NOT_LOADED,
-                    f"no package {module.partition('.')[0]} is installed",
-                    fix="install it, or name a Python file beside the scenario",
-                )
+    package = module.partition(".")[0]
+    command = "" if package in sys.stdlib_module_names else format_install_command(package)
+    if "." in module.removesuffix(".py"):
+        if _is_installed(package):
             return None
+        fix = command or "name a Python file beside the scenario"
+        problem = f"no package {package} is installed"
+        raise make_validation_error(codes.USER_CODE_NOT_LOADED, problem, fix, at=(key,))
+    try:
         file, _ = find_policy_file(reference, folder)
     except P2pftlError as error:
-        if "." not in module and "@" not in reference and _is_installed(module):
-            return None
-        raise make_validation_error(error.code, error.problem, error.fix, at=(key,)) from None
+        fix = error.fix
+        if module == package and "@" not in reference:
+            if _is_installed(package):
+                return None
+            if command and error.problem.startswith("no file") and not fix.startswith("did"):
+                fix = f"{fix}, or if it is a package: {command}"
+        raise make_validation_error(error.code, error.problem, fix, at=(key,)) from None
     return NetworkFile(file.path, file.source)
 
 

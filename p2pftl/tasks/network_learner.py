@@ -35,6 +35,7 @@ from p2pftl.learning.networks.precision import choose_device
 from p2pftl.learning.training_loop import Objective, RowIndices, TrainingKey, use_own_random_state
 from p2pftl.learning.transfer import Phase
 from p2pftl.metrics import ImageMetric, compute_metrics
+from p2pftl.optional import suggest_install
 from p2pftl.params import Vector
 from p2pftl.policy_files import MAX_ERROR_LENGTH, OwnFunction, locate_error
 from p2pftl.rng import derive_seed, make_generator
@@ -86,7 +87,7 @@ def _explain_errors(policy: NetworkPolicy) -> Iterator[None]:
             f"its network cannot be built or used: {type(error).__name__} at"
             f" {locate_error(error)}: {text}",
             where=f"task.use = {type(policy).__name__}",
-            fix="the network must take what `make_example` returns",
+            fix=suggest_install(error) or "the network must take what `make_example` returns",
         ) from None
 
 

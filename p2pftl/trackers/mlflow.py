@@ -40,7 +40,6 @@ class MLflow(Tracker):
     experiment: str = ""
 
     extra = "mlflow"
-    modules = ("mlflow", "sqlalchemy", "alembic")
 
     @contextmanager
     def start_run(self, run: TrackedRun) -> Iterator[WritePoints]:

@@ -19,7 +19,6 @@ class TensorBoard(Tracker):
     """Writes curves and settings to sinks/tensorboard/ in the run folder."""
 
     extra = "tensorboard"
-    modules = ("tensorboard",)
 
     @contextmanager
     def start_run(self, run: TrackedRun) -> Iterator[WritePoints]:

@@ -8,15 +8,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar
 
 import yaml
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
 from p2pftl.events import Event, RunFinished
+from p2pftl.optional import require_extra
 from p2pftl.runner.run_folder import SCENARIO_FILE
 from p2pftl.trackers.curves import CurveBuilder, Point
 
@@ -56,11 +54,9 @@ class Tracker(ABC):
 
     Attributes:
         extra: name of the sink, and of the extra that installs its library
-        modules: what the extra installs
     """
 
     extra: ClassVar[str]
-    modules: ClassVar[tuple[str, ...]]
 
     @abstractmethod
     def start_run(self, run: TrackedRun) -> AbstractContextManager[WritePoints]:
@@ -76,12 +72,7 @@ class Tracker(ABC):
         Raises:
             UsageError: E620
         """
-        if missing := [module for module in self.modules if find_spec(module) is None]:
-            raise UsageError(
-                codes.CANNOT_USE_MODEL,
-                f"the sink {self.extra} needs the package {missing[0]}, which is not installed",
-                fix=f'pip install "p2pftl[{self.extra}]"',
-            )
+        require_extra(self.extra, f"the sink {self.extra}")
 
     @contextmanager
     def open(self, folder: Path) -> Iterator[Callable[[Event], None]]:

@@ -41,7 +41,6 @@ class WeightsAndBiases(Tracker):
     project: str = ""
 
     extra = "wandb"
-    modules = ("wandb",)
 
     @contextmanager
     def start_run(self, run: TrackedRun) -> Iterator[WritePoints]:

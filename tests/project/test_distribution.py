@@ -134,7 +134,7 @@ def list_keys(schema: object) -> Iterator[str]:
 @pytest.fixture
 def source(dist: Path, tmp_path: Path) -> Path:
     """The unpacked sdist, to build the site in."""
-    pytest.importorskip("mkdocs", reason='needs pip install "p2pftl[docs]"')
+    pytest.importorskip("mkdocs", reason="needs the extra `docs`")
     with tarfile.open(next(dist.glob("*.tar.gz"))) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         archive.extractall(tmp_path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import signal
 import struct
@@ -189,7 +190,7 @@ def test_a_missing_library_is_refused_before_anything_runs(
     ):
         result = CliRunner().invoke(app, words)
         assert result.exit_code == 2
-        assert f'pip install "p2pftl[{tracker}]"' in result.output
+        assert re.search(f"pip install .*{tracker}", result.output)
     assert not (desk / "runs").exists()
 
 

@@ -35,6 +35,7 @@ from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import Reason
 from p2pftl.errors import DataError
+from p2pftl.optional import format_install_command, list_extra_packages
 
 HEADER_CAP = 2 * 2**20  # bytes of elements before the pixels; real headers stay below 0.3 MB
 ENHANCED_HEADER_CAP = 16 * 2**20  # bytes; a frame takes 1 to 3 kB
@@ -163,11 +164,12 @@ def parse_headers(file: BinaryIO, where: str) -> tuple[list[SliceHeader], Binary
     meta = _read_file_meta(file, where)
     check_ct_class(meta.sop_class, where)
     if not can_decode(meta.syntax):
+        command = format_install_command(*list_extra_packages("compressed"))
         raise DataError(
             codes.NO_DECODER,
             "pixels are compressed and no decoder for that transfer syntax is installed",
             where=where,
-            fix='pip install "p2pftl[compressed]", or decompress the files first',
+            fix=f"{command}, or decompress the files first",
         )
     data = _inflate_dataset(file, where) if meta.syntax == DEFLATED else file
     cap = ENHANCED_HEADER_CAP if meta.sop_class in ENHANCED_CT_STORAGES else HEADER_CAP

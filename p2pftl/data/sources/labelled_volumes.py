@@ -20,7 +20,7 @@ from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.manifest import ManifestRow, find_amounts, read_manifest
 from p2pftl.data.patients import hash_samples, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
-from p2pftl.data.sources.volumes import Spacing, require_volume_readers
+from p2pftl.data.sources.volumes import Spacing
 from p2pftl.data.volumes.grid import (
     Array,
     allocate,
@@ -30,6 +30,7 @@ from p2pftl.data.volumes.grid import (
     resample,
     shift_affine,
 )
+from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFiles, VolumeFinder, identify_files
 from p2pftl.errors import DataError
 

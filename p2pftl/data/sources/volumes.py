@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from importlib.util import find_spec
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
@@ -22,6 +21,7 @@ from p2pftl.data.volumes.case_reader import find_case_files, read_case
 from p2pftl.data.volumes.cases import Case, CaseList, list_cases
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.data.volumes.grid import choose_grid, find_box, resample, shift_affine
+from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.errors import DataError, suggest_name
 
@@ -179,21 +179,6 @@ class Volumes(DataSource):
         if problem:
             raise DataError(codes.INVALID_LABEL, problem, where="data.structures", fix=fix)
         return patterns
-
-
-def require_volume_readers() -> None:
-    """Check that the extra `volumes` is installed.
-
-    Raises:
-        DataError: E344
-    """
-    if not (find_spec("nibabel") and find_spec("highdicom")):
-        raise DataError(
-            codes.VOLUMES_EXTRA_MISSING,
-            "reading volumes needs nibabel and highdicom",
-            where="data.use",
-            fix='pip install "p2pftl[volumes]"',
-        )
 
 
 def _check_names(case: Case, structures: Sequence[str]) -> None:

@@ -27,6 +27,7 @@ from p2pftl.data.dicom.slice_file import (
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError
 from p2pftl.data.volumes.grid import Affine, Array, allocate
+from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.structures import FoundStructures, Patterns, match_name
 from p2pftl.errors import DataError
 
@@ -190,7 +191,8 @@ def read_segments(path: Path, series: Series, patterns: Patterns, where: str) ->
     Raises:
         DataError: E342 if it refers to another series, E343 if it is damaged
     """
-    import highdicom  # an extra of its own
+    require_volume_readers()
+    import highdicom
 
     found = FoundStructures(np.zeros(series.hu.shape, np.uint8))
     with open_dicom_file(path, where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):

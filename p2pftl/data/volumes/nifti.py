@@ -17,10 +17,20 @@ from p2pftl.data.dicom.slice_file import silence_pydicom
 from p2pftl.data.files import check_regular_file
 from p2pftl.data.volumes.grid import Affine, Array
 from p2pftl.errors import DataError
+from p2pftl.optional import require_extra
 
 SIDE_CAP = 4096  # voxels
 RAS_TO_LPS = np.diag([-1.0, -1.0, 1.0, 1.0])  # NIfTI counts to the right and front
 _SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
+
+
+def require_volume_readers() -> None:
+    """Check that the extra `volumes` is installed.
+
+    Raises:
+        DataError: E344
+    """
+    require_extra("volumes", "reading volumes", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
 
 
 def is_nifti(path: Path) -> bool:
@@ -50,7 +60,8 @@ def read_nifti(path: Path, where: str) -> tuple[Array, Affine]:
     Raises:
         DataError: E301, E307, E308; E330 for a damaged file, or one that is no volume
     """
-    import nibabel  # an extra of its own
+    require_volume_readers()  # an actor may run on another machine
+    import nibabel
 
     check_regular_file(path, where)
     with silence_pydicom(), suppress(Exception):  # its messages contain the path

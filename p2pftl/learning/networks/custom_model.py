@@ -30,6 +30,7 @@ from p2pftl.learning.networks.flat_module import (
 from p2pftl.learning.networks.models import CPU_FP32, Model, Normalise, get_model_layout
 from p2pftl.learning.networks.precision import autocast_compute, resolve_compute
 from p2pftl.learning.networks.weights import load_pretrained_weights
+from p2pftl.optional import suggest_install
 from p2pftl.params import ParameterLayout
 from p2pftl.policy_files import MAX_ERROR_LENGTH, import_policy_file
 from p2pftl.rng import derive_seed
@@ -312,7 +313,7 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
         raise ScenarioError(
             codes.USER_CODE_NOT_LOADED,
             f"cannot be imported: {text}",
-            fix="install the package that contains it",
+            fix=suggest_install(error) or "install the package that contains it",
         ) from None
     found: object = getattr(module, name, None)
     if not callable(found):
@@ -399,7 +400,7 @@ def _explain_errors(spec: CustomModelSpec, fix: str) -> Iterator[None]:
             codes.USER_CODE_FAILED,
             f"{type(error).__name__}{_find_line(spec, error)}: {text}",
             where=_describe_place(spec),
-            fix=fix,
+            fix=suggest_install(error) or fix,
         ) from None
 
 

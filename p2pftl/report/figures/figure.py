@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.errors import UsageError
+from p2pftl.optional import require_extra
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -196,14 +197,9 @@ def make_file_name(name: str) -> str:
 
 def _use_style() -> AbstractContextManager[None]:
     """Return a context with our style in place of the user's settings of matplotlib."""
-    try:
-        from matplotlib import style
-    except ImportError:
-        raise UsageError(
-            codes.CANNOT_USE_MODEL,
-            "drawing figures needs matplotlib",
-            fix='pip install "p2pftl[figures]"; CSV is written without it',
-        ) from None
+    require_extra("figures", "every format but CSV")
+    from matplotlib import style
+
     return style.context(STYLE, after_reset=True)
 
 

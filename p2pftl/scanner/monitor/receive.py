@@ -27,6 +27,7 @@ from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_file import IMPLICIT_LITTLE_ENDIAN, silence_pydicom
 from p2pftl.data.files import translate_os_error
 from p2pftl.errors import DataError, UsageError
+from p2pftl.optional import require_extra
 from p2pftl.scanner.monitor.ingest import DOSE_REPORT_WAIT_S, SERIES_QUIET_S
 from p2pftl.scanner.monitor.watch import SyncTotals, UpdateHandler, watch_folder
 from p2pftl.scanner.qa.verdicts import QaPolicy
@@ -274,14 +275,9 @@ def _create_application_entity(
     receiver: DicomReceiver, title: str, callers: Sequence[str]
 ) -> tuple[Any, list[Any]]:
     """Create an application entity that accepts CT images, dose reports and C-ECHO only."""
-    try:
-        from pynetdicom import AE, evt
-    except ImportError:
-        raise UsageError(
-            codes.DICOMNET_EXTRA_MISSING,
-            "receiving DICOM needs pynetdicom",
-            fix='pip install "p2pftl[dicomnet]"',
-        ) from None
+    require_extra("dicomnet", "receiving DICOM", code=codes.DICOMNET_EXTRA_MISSING)
+    from pynetdicom import AE, evt
+
     entity = AE(ae_title=title)
     entity.add_supported_context(VERIFICATION)
     syntaxes = [*UNCOMPRESSED_TRANSFER_SYNTAXES, *filter(can_decode, COMPRESSED_TRANSFER_SYNTAXES)]

@@ -33,6 +33,7 @@ from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 
 from p2pftl import codes
 from p2pftl.errors import P2pftlError, suggest_name
+from p2pftl.optional import suggest_install
 from p2pftl.policy_files import (
     REFERENCE_PATTERN,
     NetworkFile,
@@ -419,7 +420,7 @@ def _import_policy(interface: str, name: str, key: str) -> type:
         raise make_validation_error(
             codes.UNKNOWN_POLICY,
             problem,
-            "repair or reinstall the package that contains it",
+            suggest_install(error) or "repair or reinstall the package that contains it",
             at=(key,),
             show_value=False,
         ) from None

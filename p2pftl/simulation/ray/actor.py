@@ -27,6 +27,7 @@ import ray
 
 from p2pftl import codes
 from p2pftl.errors import DataError, P2pftlError
+from p2pftl.optional import suggest_install
 from p2pftl.params import Vector
 from p2pftl.policy_files import locate_error
 from p2pftl.protocol.event_queue import Envelope, StepResult
@@ -584,6 +585,6 @@ def _catch_errors(subject: str, act: Callable[[], T]) -> T | ActorFailure:
             P2pftlError(
                 codes.TWIN_FAILED,
                 f"{subject} stopped: {type(error).__name__} at {locate_error(error)}",
-                fix="run with --executor local to debug",
+                fix=suggest_install(error) or "run with --executor local to debug",
             )
         )

@@ -168,7 +168,7 @@ def test_compressed_slices_equal_the_uncompressed_ones(
     tmp_path: Path, syntax: pydicom.uid.UID
 ) -> None:
     if syntax == JPEG2000Lossless:
-        pytest.importorskip("openjpeg", reason='needs pip install "p2pftl[compressed]"')
+        pytest.importorskip("openjpeg", reason="needs the extra `compressed`")
     stored = make_generator(2, "stored").integers(0, 4096, (64, 64)).astype("<u2")
     plain = write(
         tmp_path / "a.dcm",
@@ -215,7 +215,7 @@ def test_a_compressed_stream_of_another_size_than_the_header_says_is_not_decoded
         + b"\0"
         + b"\xfe\xff\xdd\xe0\0\0\0\0"
     )
-    pytest.importorskip("openjpeg", reason='needs pip install "p2pftl[compressed]"')
+    pytest.importorskip("openjpeg", reason="needs the extra `compressed`")
     path = write(tmp_path / "a.dcm", elements() | {PIXELS: ("OB", frame)}, JPEG2000Lossless)
     catch_dicom_error(lambda: read(path), "E323")
 

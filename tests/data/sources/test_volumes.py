@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import csv
 import json
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ import pytest
 
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.split import BySite, split_into_shards
-from p2pftl.data.volumes import files, grid
+from p2pftl.data.volumes import grid
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import DataError
 from tests.data.ct_volume import (
@@ -275,8 +276,8 @@ def test_structures_that_cannot_be_found_are_refused(
 
 
 def test_without_the_extra_one_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "find_spec", lambda name: None)
-    with pytest.raises(DataError, match=r'E344 .*pip install "p2pftl\[volumes\]"'):
+    monkeypatch.setitem(sys.modules, "nibabel", None)
+    with pytest.raises(DataError, match=r"E344 .*pip install nibabel"):
         Volumes("nowhere").list_samples({}, 0)
 
 

@@ -285,7 +285,7 @@ def test_names_are_drawn_as_they_are(tmp_path):
 
 def test_without_matplotlib_pictures_are_refused_and_tables_written(figures, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    with pytest.raises(UsageError, match=r"E620.*p2pftl\[figures\]"):
+    with pytest.raises(UsageError, match=r"E620.*pip install matplotlib"):
         figures["accuracy"].save(tmp_path / "x.pdf")
     assert read_rows(figures["accuracy"], tmp_path)
     with pytest.raises(UsageError, match=r"E613.*\.jpg"):
