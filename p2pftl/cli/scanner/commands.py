@@ -391,6 +391,12 @@ def qa(
         str,
         typer.Option(metavar="NAME", help="Name of the scanner in --limits.", show_default=False),
     ] = "",
+    list_files: Annotated[
+        bool,
+        typer.Option(
+            "--list-files", help="Print the paths of files not measured; they can name patients."
+        ),
+    ] = False,
 ) -> int:
     """Measure water, CatPhan and ACR phantoms, and judge each protocol day by day.
 
@@ -404,16 +410,16 @@ def qa(
         problem = "--limits are for phantoms" if limits else "--scanner names an entry of --limits"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave it out")
     if patients:
-        return _check_patient_images(places)
+        return _check_patient_images(places, list_files)
     policy = _load_limits(limits)
     report = check_phantom_files(places, policy, scanner, _load_site_rule(kernels))
     print_phantom_checks(report, policy)
-    _print_refused_files(report.refused)
+    _print_refused_files(report.refused, list_files)
     statuses = {check.status for checks in report.checks.values() for check in checks}
     return PHANTOM_FAILED if "fail" in statuses else 0
 
 
-def _check_patient_images(places: Sequence[Path]) -> int:
+def _check_patient_images(places: Sequence[Path], list_files: bool) -> int:
     """Print the calibration of each scanner as seen in patient slices."""
     from p2pftl.scanner.monitor.external_phantoms import check_patient_slices
 
@@ -430,19 +436,18 @@ def _check_patient_images(places: Sequence[Path]) -> int:
             f"{title:{width}}  {check.image_count:6d}  {air:>6s}  {fat:>6s}  {aorta:>8s} "
             f" {check.status}{reasons}"
         )
-    _print_refused_files(refused)
+    _print_refused_files(refused, list_files)
     return 0
 
 
-def _print_refused_files(refused: Mapping[str, Sequence[int]]) -> None:
-    for code, numbers in sorted(refused.items()):
-        files = ", ".join(map(str, numbers[:10]))
-        if len(numbers) > 10:
-            files += f" and {len(numbers) - 10} more"
+def _print_refused_files(refused: Mapping[str, Sequence[Path]], list_files: bool) -> None:
+    """Print a count for each reason; paths only on request, as they can name patients."""
+    for code, paths in sorted(refused.items()):
         reason = _UNMEASURED_REASONS.get(code, "see docs/errors.md")
-        print_text(
-            f"not measured: {code}, files {files} (in natural order of their paths): {reason}"
-        )
+        line = f"not measured: {code}, {format_count(len(paths), 'file')}: {reason}"
+        print_text(line if list_files else f"{line}; --list-files shows the paths")
+        for path in paths if list_files else ():
+            print_text(f"  {path}")
 
 
 @app.command()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -105,13 +105,13 @@ class PhantomCheckReport:
 
     Attributes:
         checks: scanner and protocol as text -> results of its studies
-        refused: error code -> numbers of the files that could not be used
+        refused: error code -> the files that could not be used
         left_out: reason -> number of phantom images that were not judged
         rules: rules of the site that held for a scan
     """
 
     checks: Mapping[str, Sequence[PhantomCheck]]
-    refused: Mapping[str, Sequence[int]]
+    refused: Mapping[str, Sequence[Path]] = field(repr=False)  # paths can name patients
     left_out: Mapping[str, int]
     rules: Sequence[LimitRule]
 
@@ -183,10 +183,10 @@ def check_phantom_files(
 
 def check_patient_slices(
     places: Sequence[Path],
-) -> tuple[dict[str, SurrogateCheck], Mapping[str, Sequence[int]]]:
+) -> tuple[dict[str, SurrogateCheck], Mapping[str, Sequence[Path]]]:
     """Check the calibration by air, fat and aorta in patient slices.
 
-    Return scanner -> result, and error code -> numbers of the files that could not be used. The
+    Return scanner -> result, and error code -> the files that could not be used. The
     errors are those of `check_phantom_files`.
     """
     slices, refused = _measure_files(places, _measure_patient, "slice of the trunk")
@@ -225,10 +225,10 @@ def _measure_files(
     measure: Callable[[int, Pixels, float, AcquisitionParameters], MeasuredImage],
     what: str,
     site: SitePhantomRule = NO_SITE_RULE,
-) -> tuple[list[MeasuredImage], Mapping[str, Sequence[int]]]:
+) -> tuple[list[MeasuredImage], Mapping[str, Sequence[Path]]]:
     """Measure each image in files and folders once.
 
-    Return the images, and error code -> numbers of the files that could not be used.
+    Return the images, and error code -> the files that could not be used.
 
     Args:
         places: files and folders
@@ -255,7 +255,7 @@ def _measure_files(
         )
     salt = Salt(secrets.token_bytes(32))
     images: list[MeasuredImage] = []
-    refused: dict[str, list[int]] = {}
+    refused: dict[str, list[Path]] = {}
     instances: set[str] = set()
     for number, file in enumerate(files, 1):
         try:
@@ -263,15 +263,13 @@ def _measure_files(
         except DataError as problem:
             if len(files) == 1:
                 raise
-            refused.setdefault(problem.code, []).append(number)
+            refused.setdefault(problem.code, []).append(file)
             continue
         if slices[0].acquisition.instance not in instances:  # else a copy under another name
             instances.add(slices[0].acquisition.instance)
             images += slices
     if not images:
-        found_codes = ", ".join(
-            f"{code} {len(numbers)}" for code, numbers in sorted(refused.items())
-        )
+        found_codes = ", ".join(f"{code} {len(paths)}" for code, paths in sorted(refused.items()))
         raise DataError(
             codes.DATA_NOT_FOUND,
             f"no {what} in {len(files)} files ({found_codes})",

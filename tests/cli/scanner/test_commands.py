@@ -180,11 +180,11 @@ def test_patients_only_warn_and_a_phantom_is_none(demo: Path, tmp_path: Path) ->
     )
     assert sound.endswith(" pass")
     assert "warn: air of patients" in shifted
-    assert "not measured: E319, files 1 " in out
+    assert "E319, 1 file" in out
     assert SECRET not in out
 
 
-def test_a_phantom_that_comes_twice_counts_once_and_other_files_are_numbered(
+def test_a_phantom_that_comes_twice_counts_once_and_other_files_are_listed_on_request(
     demo: Path, tmp_path: Path
 ) -> None:
     one = next((demo / "phantoms" / "ct-01").iterdir())
@@ -193,9 +193,14 @@ def test_a_phantom_that_comes_twice_counts_once_and_other_files_are_numbered(
     (tmp_path / f"{SECRET}-3.dcm").write_text(SECRET)
     code, out, err = run_twin_command("qa", tmp_path)
     assert code == 0
-    assert "not measured: E310, files 3 (in natural order of their paths): not DICOM" in out
+    assert "E310, 1 file" in out
+    assert "--list-files" in out
     assert out.count(" pass") == 1
     assert SECRET not in out + err
+    listing = run_twin_command("qa", tmp_path, "--list-files")[1]
+    assert [line.strip() for line in listing.splitlines() if SECRET in line] == [
+        str(tmp_path / f"{SECRET}-3.dcm")
+    ]
 
 
 def test_a_phantom_that_fails_is_exit_code_1(demo: Path, tmp_path: Path) -> None:
