@@ -342,17 +342,27 @@ def new(
             metavar="NAME", help="Name of the scenario; writes NAME.yaml.", show_default=False
         ),
     ],
-    images: Annotated[
+    data: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Use your own images: DIR has one folder for each class."),
+        typer.Option(
+            metavar="FOLDER",
+            help="Your own pictures, DICOM or NIfTI files; without it, synthetic CT.",
+            show_default=False,
+        ),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite NAME.yaml.")] = False,
 ) -> int:
     """Write a commented starter scenario."""
     from p2pftl.scenario.template import write_starter
 
-    path = write_starter(name, images=images, force=force)
-    print_text(f"wrote {path}; next: p2pftl plan {path}, p2pftl run {path}")
+    starter = write_starter(name, data=data, force=force)
+    path = starter.path
+    if starter.found:
+        print_text(f"found {starter.found}")
+    print_text(f"wrote {path}" + (f" and {starter.table}" if starter.table else ""))
+    if starter.todo:
+        print_text(f"to do: {starter.todo}")
+    print_text(f"next: p2pftl plan {path}, then p2pftl run {path}")
     return 0
 
 

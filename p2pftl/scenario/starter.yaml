@@ -6,15 +6,15 @@ rounds: 10                    # in each round, every twin trains, sends its mode
 
 topology: {use: ring, twins: 8}           # the twins are ct-01 to ct-08; also complete, star, grid, regular, clusters, file ...
 
-data:                                     # also dicom and npz; your own images: p2pftl new NAME --images DIR
-  use: synthetic_ct                            # simulated CT images of the thorax, written as DICOM
+data:                                     # your own pictures, DICOM or NIfTI: p2pftl new NAME --data FOLDER
+  use: synthetic_ct                       # synthetic CT images of the thorax, written as DICOM
   patients: 96                            # number of patients, for all twins and the test set
   size: 128                               # width and height of the images, pixels
   split: {use: dirichlet, alpha: 0.5}     # how patients are distributed; also iid, quantity, one_class, scanner
   test: 0.2                               # share of the patients for the common test set
 
 model: {backbone: compact, weights: null} # also squeezenet1_1_linear, mobilenet_v3_small, resnet18; weights: a .safetensors file
-training:                          # how a twin trains on its own studies in a round; `epochs: 1` can stand for `steps`
+training:                                 # local training in each round; `epochs: 1` can stand for `steps`
   {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 
 transfer: full                # trained and shared layers; also head, gradual_unfreezing, fedper, fedrep, fedbn, fedprox
@@ -40,6 +40,6 @@ incidents:                    # events that disturb the run; times in virtual se
   - {kind: slow_link, link: [ct-01, ct-02], at: 2, until: 6, factor: 10}
   # - {kind: hu_drift, twin: ct-08, day: 2, rate: 3}      # device days; needs arrivals to be seen in images
 
-local_baseline: true                 # also run all twins without any exchange, and report the difference
-# variants:                   # changes of this scenario, by name: p2pftl run FILE --variant alone
-#   alone: {partners: none}
+local_baseline: true          # also train every twin on its own data only, and report the difference
+# variants:                   # changes of this scenario, by name: p2pftl run FILE --variant local
+#   local: {partners: none}

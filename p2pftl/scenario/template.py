@@ -1,44 +1,98 @@
-"""Write a starter scenario for the user to change."""
+"""Write a commented starter scenario, for synthetic CT or for a folder of the user's data."""
 
 from __future__ import annotations
 
+import csv
+import io
 import json
 import os
+from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
+from string import Template
 
 from p2pftl import codes
+from p2pftl.atomic_write import write_atomically
 from p2pftl.data.archives import is_folder
+from p2pftl.data.recognition import RecognisedData, recognise_data
 from p2pftl.errors import DataError, UsageError
 from p2pftl.scenario.schema import NAME_PATTERN
+from p2pftl.terminal_text import format_count
+
+PATIENTS_PER_TWIN = 8
+MIN_TWINS, MAX_TWINS = 2, 4
+MIN_PATIENTS = 6  # two for each twin, and two to test on
+_COMMENT_COLUMN = 32
+_COMMENTS = {
+    "manifest": "a CSV table; its files are relative to path",
+    "structures": "name: pattern of its name or number in the masks; found in a few cases",
+    "complete": "where a mask lacks one of these, it is absent, not unknown",
+    "window": "centre and width of the grey values; guessed from your files",
+    "size": "images are resampled to this width and height, pixels",
+    "spacing": "volumes are resampled to this voxel size, mm",
+    "split": "how patients are distributed; uneven: {use: dirichlet, alpha: 0.5}",
+    "test": "share of the patients for the common test set",
+}
+_SIZES: dict[str, dict[str, object]] = {
+    "images": {"size": 64},
+    "dicom": {"size": 64},
+    "volumes": {"spacing": [3, 3, 3]},
+    "labelled_volumes": {"spacing": [6, 6, 6]},
+}
+_BLOCK_HINT = """\
+  # Every picture counts as a patient. If patients have several, scores are too good without:
+  # block: 8                    # eight neighbouring files count as one patient"""
+_SLICE_LEARNING = """\
+# A small network, trained from scratch. Pretrained: {backbone: resnet18, weights: IMAGENET1K_V1}
+model: {backbone: compact, weights: null}
+training: {optimizer: adam, lr: 0.003, decay: 0.9, batch: 16, steps: 12, shift: 4}"""
+_LEARNING = {
+    "images": _SLICE_LEARNING,
+    "dicom": _SLICE_LEARNING,
+    "volumes": """\
+task: {use: segmentation, dimensions: 3, balance: 0.5}    # a 3-D U-Net; dimensions: 2 for slices
+training: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 10, reset_optimizer: false}
+evaluate: {every: 5}    # rounds between tests, which take long on volumes""",
+    "labelled_volumes": """\
+model: {backbone: compact, weights: null}    # a small 3-D network
+training: {optimizer: adam, lr: 0.001, batch: 4, epochs: 1}    # per round""",
+}
+_TABLE_HINTS = {
+    "PatientID,label": "(or file,label, where file may be a folder)",
+    "file,label": "(file is relative to data.path)",
+    "image,mask": "(a line for each patient: the folder of the series, and the mask)",
+}
 
 
-def render_starter(path: Path, images: Path | None) -> str:
-    """Return the commented text of the starter at `path`: for the phantom, or for `images`."""
-    name = "starter.yaml" if images is None else "starter_images.yaml"
-    text = files("p2pftl.scenario").joinpath(name).read_text("utf-8").replace("NAME", path.stem)
-    if images is None:
-        return text
-    if not is_folder(images):
-        fix = "give a folder that holds one folder of images for each class"
-        raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(images), fix=fix)
-    if not images.is_absolute():  # in a scenario, paths start at the folder of its file
-        images = Path(os.path.relpath(images.resolve(), path.parent.resolve()))
-    return text.replace("path: FOLDER", f"path: {json.dumps(str(images), ensure_ascii=False)}")
+@dataclass(frozen=True)
+class Starter:
+    """A starter scenario that was written.
+
+    Attributes:
+        path: its file
+        found: what the data folder holds, "" without one
+        table: the table of labels or masks that was written beside it, if any
+        todo: what the user must add before it can run, "" if nothing
+    """
+
+    path: Path
+    found: str = ""
+    table: Path | None = None
+    todo: str = ""
 
 
-def write_starter(target: str, *, images: Path | None = None, force: bool = False) -> Path:
-    """Write the starter scenario and return its path.
+def write_starter(target: str, *, data: Path | None = None, force: bool = False) -> Starter:
+    """Write the starter scenario, and a table beside it if the data source needs one.
 
     Args:
         target: path of the file; ".yaml" is added if it is missing
-        images: folder with one folder of images for each class; None for the phantom
-        force: replace an existing file
+        data: folder or zip file of pictures, DICOM or NIfTI; None for synthetic CT
+        force: replace existing files
 
     Raises:
-        UsageError: E601 if the file exists already or cannot be written, E613 if its name is not
+        UsageError: E601 if a file exists already or cannot be written, E613 if its name is not
             allowed for a scenario
-        DataError: E301 if `images` is no folder
+        DataError: E301 if `data` is missing, empty or of mixed formats; E3xx of the readers
     """
     path = Path(target if target.endswith((".yaml", ".yml")) else f"{target}.yaml")
     if not NAME_PATTERN.fullmatch(path.stem):
@@ -49,20 +103,85 @@ def write_starter(target: str, *, images: Path | None = None, force: bool = Fals
             where=str(path)[:100],
             fix=fix,
         )
+    _check_is_free(path, force)
+    if data is None:
+        _write_text(path, _read_template("starter.yaml").replace("NAME", path.stem))
+        return Starter(path)
+    if not is_folder(data.expanduser()):
+        fix = "give a folder or zip file of pictures, DICOM or NIfTI files"
+        raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(data), fix=fix)
+    found = recognise_data(data)
+    table = path.with_name(f"{path.stem}-{'cases' if found.use == 'volumes' else 'labels'}.csv")
+    if found.table:
+        _check_is_free(table, force)
+        _write_text(table, _render_table(found), mode=0o600)  # its paths can name patients
+    _write_text(path, _render_scenario(path, found, table))
+    return Starter(path, found.found, table if found.table else None, _find_todo(found, table))
+
+
+def _find_todo(data: RecognisedData, table: Path) -> str:
+    if data.columns:
+        return f"write {table} with the columns {data.columns} {_TABLE_HINTS[data.columns]}"
+    if data.keys.get("structures") == {}:
+        return 'name the structures in data.structures, such as {liver: "(?i)liver"}'
+    if data.patients < MIN_PATIENTS:
+        return f"add patients: {format_count(data.patients, 'patient')} cannot be split and tested"
+    return ""
+
+
+def _render_scenario(path: Path, data: RecognisedData, table: Path) -> str:
+    keys: dict[str, object] = {"path": data.path}
+    if data.table or data.columns:
+        keys["manifest"] = table
+    keys |= {**data.keys, **_SIZES[data.use]}
+    keys |= {"split": keys.pop("split", "iid"), "test": 0.2}
+    lines = [f"  use: {data.use}"]
+    for key, value in keys.items():
+        if isinstance(value, Path) and not value.is_absolute():  # relative to the scenario
+            place = value.parent.resolve() / value.name
+            value = Path(os.path.relpath(place, path.parent.resolve()))
+        entries = value if isinstance(value, dict) else {}
+        text = "" if entries else value if isinstance(value, str) else _quote(value)
+        line, comment = f"  {key}: {text}", _COMMENTS.get(key)
+        lines.append(f"{line:{_COMMENT_COLUMN - 2}}  # {comment}" if comment else line)
+        lines += [f"    {_quote(name)}: {_quote(entry)}" for name, entry in entries.items()]
+    if data.use == "images" and not data.has_patients:
+        lines.append(_BLOCK_HINT)
+    twins = data.sites or max(MIN_TWINS, min(data.patients // PATIENTS_PER_TWIN, MAX_TWINS))
+    return Template(_read_template("starter_data.yaml")).substitute(
+        name=path.stem, twins=twins, data="\n".join(lines), learning=_LEARNING[data.use]
+    )
+
+
+def _quote(value: object) -> str:
+    return json.dumps(value, default=str, ensure_ascii=False)
+
+
+def _render_table(data: RecognisedData) -> str:
+    text = io.StringIO()
+    writer = csv.DictWriter(text, list(data.table[0]), lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(data.table)
+    return text.getvalue()
+
+
+def _read_template(name: str) -> str:
+    return files("p2pftl.scenario").joinpath(name).read_text("utf-8")
+
+
+def _check_is_free(path: Path, force: bool) -> None:
     if path.is_dir() or (path.exists() and not force):
-        raise UsageError(
-            codes.OUTPUT_EXISTS,
-            "exists already",
-            where=str(path),
-            fix="choose another name" + ("" if path.is_dir() else ", or --force"),
-        )
+        fix = "choose another name" + ("" if path.is_dir() else ", or --force")
+        raise UsageError(codes.OUTPUT_EXISTS, "exists already", where=str(path), fix=fix)
+
+
+def _write_text(path: Path, text: str, mode: int = 0o666) -> None:
     try:
-        path.write_text(render_starter(path, images), "utf-8")
-    except OSError as error:
+        write_atomically(path, text, mode=mode)
+    except (OSError, UnicodeError) as error:
         raise UsageError(
             codes.OUTPUT_EXISTS,
             f"cannot be written ({type(error).__name__})",
             where=str(path),
-            fix="choose an existing folder",
+            fix="choose an existing folder" if isinstance(error, OSError) else "use UTF-8 names",
         ) from None
-    return path

@@ -11,7 +11,7 @@ import jsonschema
 import pytest
 
 from p2pftl import registry
-from p2pftl.errors import DataError, ScenarioError, UsageError
+from p2pftl.errors import ScenarioError, UsageError
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing import dataclass_forms
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
@@ -96,7 +96,7 @@ def test_the_schema_describes_every_policy_and_its_fields() -> None:
 def test_the_starter_is_valid_and_shows_its_keys(
     tmp_path: Path, editor: jsonschema.protocols.Validator
 ) -> None:
-    path = write_starter(str(tmp_path / "mine"))
+    path = write_starter(str(tmp_path / "mine")).path
     scenario = load_scenario(path)
     assert (path.name, scenario.name) == ("mine.yaml", "mine")
     editor.validate(parse_yaml(path.read_text(), "mine").value)
@@ -104,27 +104,12 @@ def test_the_starter_is_valid_and_shows_its_keys(
 
 
 def test_what_the_starter_has_commented_out_is_valid_too(tmp_path: Path) -> None:
-    path = write_starter(str(tmp_path / "mine.yaml"))
+    path = write_starter(str(tmp_path / "mine.yaml")).path
     lines = path.read_text().splitlines()
     path.write_text("\n".join([*lines[:2], *(line.removeprefix("# ") for line in lines[2:])]))
     scenario = load_scenario(path)
     assert scenario.cloud is not None
     assert scenario.variants
-
-
-@pytest.mark.parametrize("folder", ["pictures", "NAME: #1 größe"])
-def test_the_starter_for_images_finds_them_from_its_own_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    with pytest.raises(DataError, match=r"E301 .*one folder of images for each class"):
-        write_starter("mine", images=Path(folder))
-    assert not list(tmp_path.iterdir())
-    for name in (folder, "scenarios"):
-        Path(name).mkdir()
-    path = write_starter("scenarios/mine", images=Path(folder)).absolute()
-    monkeypatch.chdir(tmp_path.parent)
-    assert Path(load_scenario(path).data.source.path).resolve() == tmp_path / folder
 
 
 def test_the_starter_overwrites_only_when_forced(tmp_path: Path) -> None:
@@ -133,7 +118,7 @@ def test_the_starter_overwrites_only_when_forced(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"E601 .*exists already"):
         write_starter(str(target))
     assert target.read_text() == "precious"
-    assert load_scenario(write_starter(str(target), force=True)).name == "mine"
+    assert load_scenario(write_starter(str(target), force=True).path).name == "mine"
 
 
 def test_every_key_has_help() -> None:

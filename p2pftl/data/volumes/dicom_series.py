@@ -99,6 +99,15 @@ def identify_dicom_file(path: Path) -> FileKind:
     return FileKind()
 
 
+def list_structure_names(path: Path) -> list[str]:
+    """Return the names of the regions of an RTSTRUCT, or of the segments of a SEG file."""
+    with suppress(Exception), open_dicom_file(path, "", MULTI_FRAME_FILE_CAP) as file:
+        header = dcmread(file, stop_before_pixels=True, force=True)
+        regions = [str(roi.ROIName) for roi in header.get("StructureSetROISequence", ())]
+        return regions + [str(part.SegmentLabel) for part in header.get("SegmentSequence", ())]
+    return []
+
+
 def read_series(slices: Sequence[ListedSlice]) -> Series:
     """Read slices that are a volume, in the order of their positions. A blank one is air.
 

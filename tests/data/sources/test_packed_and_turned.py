@@ -15,7 +15,6 @@ from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError
-from p2pftl.scenario.template import render_starter
 from tests.data.hospital import draw_slice, make_enhanced, make_slice, save
 from tests.data.sources.test_boxes import VOC
 from tests.data.sources.test_images import folder
@@ -60,11 +59,6 @@ def test_a_table_names_zip_files_and_what_is_in_them(tmp_path: Path) -> None:
     assert [sample.label for sample in catalogue.samples] == [0, 0, 1, 1, 1]
     assert len({sample.patient for sample in catalogue.samples}) == 3
     assert "E333 1 of 6 files left out: no line of the table names them" in catalogue.notes
-
-
-def test_a_starter_takes_a_zip_file(tmp_path: Path) -> None:
-    archive = pack(folder(tmp_path / "pictures", 1), True)
-    assert "pictures.zip" in render_starter(tmp_path / "a.yaml", archive)
 
 
 def test_a_damaged_zip_file_of_pictures_is_refused_or_counted(tmp_path: Path) -> None:

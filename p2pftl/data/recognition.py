@@ -1,0 +1,437 @@
+"""Recognise the format, layout and labels of a data folder, for `p2pftl new --data`.
+
+All files are listed, but only a sample is opened; `p2pftl plan` checks the rest. No message has a
+name from below the folder, as it can be a patient's.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+
+from p2pftl import codes
+from p2pftl.data.archives import list_unfolded_files, stamp_file
+from p2pftl.data.dicom.folder import FolderReader, ListedFile, ListedSlice
+from p2pftl.data.dicom.patient_ids import identify_patients
+from p2pftl.data.files import is_text_file
+from p2pftl.data.manifest import Manifest, read_manifest
+from p2pftl.data.sources.image_file import FORMATS, inspect_image
+from p2pftl.data.tables import read_table
+from p2pftl.data.volumes.cases import NNUNET_FILE, Case, list_cases
+from p2pftl.data.volumes.dicom_series import identify_dicom_file, list_structure_names
+from p2pftl.data.volumes.nifti import (
+    get_stem,
+    read_nifti_mask,
+    read_nifti_volume,
+    require_volume_readers,
+)
+from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, identify_files
+from p2pftl.errors import DataError
+from p2pftl.terminal_text import format_count
+
+Item = TypeVar("Item")
+Row = Mapping[str, str]
+
+SAMPLED_FILES = 200  # DICOM headers that are read
+SAMPLED_CASES = 8  # cases whose masks are read
+MAX_TABLES = 20
+MAX_CLASSES = 20  # more folders are taken for patients
+MIN_PATIENT_FOLDERS = 4  # fewer folders in a class are taken for subclasses
+STRAY_SHARE = 0.1  # of the main format; up to this, pictures are previews or icons
+STRAY_FILES = 2  # of DICOM or NIfTI, beside another main format
+_PICTURE, _DICOM = "picture", "DICOM file"
+_SPLITS = re.compile(r"(?i)train(ing)?|test|val(id(ation)?)?")
+_MASK_WORD = re.compile(r"(masks?|seg(s|mentations?)?|labels?|gt)(tr|ts)?")
+_IMAGE_WORD = re.compile(r"(cts?|imgs?|images?|imaging|scans?|volumes?)(tr|ts)?|nii|gz")
+_OUTLINE = re.compile(r"(?i)body|external|skin|couch.*")  # would cover the organs inside
+
+
+@dataclass(frozen=True)
+class RecognisedData:
+    """The data section of a scenario for a folder.
+
+    Attributes:
+        use: name of the data source
+        found: what the folder holds, in words
+        path: folder that the source reads
+        patients: number of patients; a lower bound if only a sample shows them
+        has_patients: whether it is known which pictures are of one patient
+        keys: further keys of the source; `manifest` is a Path
+        table: rows of a table that the source needs and that is still to be written
+        columns: columns of a table that the user must write, "" if none is missing
+        sites: number of scanner folders, 0 without
+    """
+
+    use: str
+    found: str
+    path: Path
+    patients: int
+    keys: Mapping[str, object] = field(default_factory=dict)
+    table: Sequence[Row] = field(default=(), repr=False)
+    columns: str = ""
+    sites: int = 0
+    has_patients: bool = False
+
+
+def recognise_data(folder: Path) -> RecognisedData:
+    """Choose the data source and its keys for a folder or zip file.
+
+    Raises:
+        DataError: E301 if it is missing, has no images or mixes formats; E3xx of the readers
+    """
+    root = Path(os.path.normpath(folder.expanduser()))
+    files = [Path(os.path.normpath(file)) for file in list_unfolded_files(root)]
+    if root / NNUNET_FILE in files and (root / "imagesTr").is_dir():
+        return _describe_masks(root, "in nnU-Net's layout")
+    kinds, has_dicom_masks = _sort_by_format(files)
+    pictures, slices, niftis = kinds[_PICTURE], kinds[_DICOM], kinds[f"{NIFTI} file"]
+    tables = _list_tables(root, files)
+    if slices or niftis:
+        for table in tables:
+            if table.parent == root and {"image", "mask"} <= set(_read_columns(table)):
+                return _describe_masks(root, f"named in {table.name}", table)
+    if niftis and _has_masks_by_patient(base := _skip_wrappers(root, [*niftis, *slices])):
+        return _describe_masks(base, "in a folder per patient")
+    kind = _choose_format(kinds, str(folder))
+    images = kinds[kind]
+    base, found = _skip_wrappers(root, images), format_count(len(images), kind)
+    headers = _read_headers(images) if images is slices else []
+    use = "images" if images is pictures else "dicom" if images is slices else "labelled_volumes"
+    patients = _count_patients(headers) if images is slices else len(images)
+    keys = _choose_picture_window(images) if images is pictures else {}
+    data = RecognisedData(use, found, base, patients, keys)
+    if images is slices and not headers:
+        problem, fix = f"holds {found}, but no readable CT slice", "give a folder of CT series"
+        raise DataError(codes.DATA_NOT_FOUND, problem, where=str(folder), fix=fix)
+    if labelled := _find_label_table(data, root, tables, images, headers):
+        return labelled
+    if images is niftis and (pairs := _pair_masks(base, niftis)):
+        return _describe_masks(base, "paired by their names", pairs=pairs)
+    if images is slices and has_dicom_masks:
+        if _has_masks_by_patient(base):
+            return _describe_masks(base, "in a folder per patient")
+        return RecognisedData(
+            "volumes", f"{found} with masks", root, patients, columns="image,mask"
+        )
+    columns = "PatientID,label" if images is slices else "file,label"
+    return _find_class_folders(data, images, headers) or replace(
+        data, found=f"{found} without labels", path=root, columns=columns
+    )
+
+
+# ----------------------------------------------------------------------------------------- formats
+
+
+def _sort_by_format(files: Sequence[Path]) -> tuple[dict[str, list[Path]], bool]:
+    """Return format -> its files, and whether there are DICOM masks (RTSTRUCT or SEG)."""
+    pictures, niftis, others = [], [], []
+    for file in files:
+        if file.suffix.lower() in FORMATS:
+            pictures.append(file)
+        elif get_stem(file) != file.name:
+            niftis.append(file)
+        elif not is_text_file(file):
+            others.append(file)
+    # the first files show a whole patient with masks, the sample shows the rest
+    opened = {*others[: 3 * SAMPLED_FILES], *_take_sample(others, SAMPLED_FILES)}
+    modalities = {file: identify_dicom_file(file).name for file in opened}
+    slices = [file for file in others if modalities.get(file, True)] * any(modalities.values())
+    kinds = {_PICTURE: pictures, _DICOM: slices, f"{NIFTI} file": niftis}
+    return kinds, bool({"RTSTRUCT", "SEG"} & set(modalities.values()))
+
+
+def _choose_format(kinds: Mapping[str, Sequence[Path]], where: str) -> str:
+    most = max(map(len, kinds.values()))
+    strays = {kind: min(STRAY_FILES, STRAY_SHARE * most) for kind in kinds}
+    strays[_PICTURE] = STRAY_SHARE * most
+    main = [kind for kind, files in kinds.items() if len(files) > strays[kind]]
+    if len(main) == 1:
+        return main[0]
+    if main:
+        problem = "mixes " + " and ".join(format_count(len(kinds[kind]), kind) for kind in main)
+        fix = "give a folder with one of these formats"
+    else:
+        problem = "holds no pictures, DICOM or NIfTI files"
+        fix = "unpack archives other than zip; for other formats see docs/data.md"
+    raise DataError(codes.DATA_NOT_FOUND, problem, where=where, fix=fix)
+
+
+def _read_headers(files: Sequence[Path]) -> list[ListedSlice]:
+    sample = [ListedFile(file, "") for file in _take_sample(files, SAMPLED_FILES)]
+    return FolderReader("skip", assume_hu=True).read_headers(sample)
+
+
+def _count_patients(slices: Sequence[ListedSlice]) -> int:
+    return len(set(identify_patients([entry.header for entry in slices], [""] * len(slices))[0]))
+
+
+def _choose_picture_window(pictures: Sequence[Path]) -> dict[str, object]:
+    """Return the window that keeps the values of 16-bit pictures; nothing for 8 bits."""
+    ranges = []
+    for file in _take_sample(pictures, SAMPLED_CASES):
+        with suppress(DataError):
+            ranges += filter(None, [inspect_image(file, "", stamp_file(file)).deep_range])
+    if not ranges:
+        return {}
+    low, high = np.median(ranges, axis=0)
+    return {"window": [round((low + high) / 2), max(round(high - low), 1)]}
+
+
+def _holds_offset_values(volume: Path) -> bool:
+    """Return whether a NIfTI volume has no air below 0, as with HU + 1024."""
+    require_volume_readers()
+    with suppress(DataError):
+        return bool(read_nifti_volume(volume, "")[0].min() >= 0)
+    return False
+
+
+def _take_sample(items: Sequence[Item], count: int) -> Sequence[Item]:
+    """Return at most `count` items, evenly spread."""
+    count = min(count, len(items))
+    return [items[k * len(items) // count] for k in range(count)]
+
+
+def _skip_wrappers(root: Path, files: Sequence[Path]) -> Path:
+    """Return the deepest folder that holds all `files`."""
+    common = Path(os.path.commonpath(list({file.parent for file in files})))
+    return common if common.is_relative_to(root) else root
+
+
+# ------------------------------------------------------------------------------------------ labels
+
+
+def _list_tables(root: Path, files: Sequence[Path]) -> list[Path]:
+    """Return the tables in `root`, the least deep first, and then those beside it."""
+    inside = [file for file in files if file.suffix.lower() in (".csv", ".tsv")]
+    beside = sorted(Path(os.path.normpath(root / "..")).glob("*.[ct]sv"))
+    return [*sorted(inside, key=lambda file: len(file.parts))[:MAX_TABLES], *beside[:MAX_TABLES]]
+
+
+def _read_columns(table: Path) -> tuple[str, ...]:
+    with suppress(DataError):
+        return read_table(str(table)).columns
+    return ()
+
+
+def _find_label_table(
+    data: RecognisedData,
+    root: Path,
+    tables: Sequence[Path],
+    images: Sequence[Path],
+    headers: Sequence[ListedSlice],
+) -> RecognisedData | None:
+    """Return `data` with the first table that labels these images.
+
+    Raises:
+        DataError: E333 or E334 for a fault in a table `file,label` inside the folder
+    """
+    folders = {folder for parent in {file.parent for file in images} for folder in parent.parents}
+    places = {*images, *(file.parent for file in images), *folders}
+    for table in tables:
+        if table.parent in places and not data.path.is_relative_to(table.parent):
+            continue  # it is that of a part of the images
+        columns = _read_columns(table)
+        for base in dict.fromkeys((root, data.path, table.parent)) if "label" in columns else ():
+            try:
+                manifest = read_manifest(str(table), str(base), allow_ids=bool(headers))
+            except DataError:
+                if "file" in columns and table.is_relative_to(root):
+                    raise
+                break
+            rows = manifest.rows
+            if manifest.id_field:
+                ids = {getattr(entry.header, manifest.id_field) for entry in headers}
+                if not any(row.id in ids for row in rows):
+                    break
+            elif not any(row.file in places and row.file.is_relative_to(root) for row in rows):
+                continue
+            if data.use == "images" and _repeats_folders(manifest, data.path, len(images)):
+                return None
+            keys = {"manifest": table, **data.keys, **_choose_volume_window(data.use, images)}
+            named = len({row.patient for row in rows} - {""})
+            classes = len({row.label for row in rows})
+            found = f"{data.found} of {classes} classes, labelled in {table.name}"
+            patients = named or (data.patients if headers else len(rows))
+            data = replace(data, has_patients=bool(named) or len(rows) < len(images))
+            return replace(data, found=found, path=base, patients=patients, keys=keys)
+    return None
+
+
+def _repeats_folders(manifest: Manifest, base: Path, count: int) -> bool:
+    """Return whether a table says no more than the class folders, which have better names."""
+    rows = manifest.rows
+    if len(rows) != count or any(row.patient or row.split or row.scanner for row in rows):
+        return False
+    pairs = {(row.file.parent, row.label) for row in rows}
+    folders, labels = map(set, zip(*pairs, strict=True))
+    is_flat = all(folder.parent == base for folder in folders)
+    return is_flat and len(pairs) == len(folders) == len(labels) <= MAX_CLASSES
+
+
+def _choose_volume_window(use: str, images: Sequence[Path]) -> dict[str, object]:
+    is_offset = use == "labelled_volumes" and _holds_offset_values(images[0])
+    return {"window": [474, 1500]} if is_offset else {}
+
+
+def _find_class_folders(
+    data: RecognisedData, images: Sequence[Path], headers: Sequence[ListedSlice]
+) -> RecognisedData | None:
+    """Return `data` with the labels of CLASS/, SPLIT/CLASS/ or SCANNER/CLASS/ folders."""
+    paths = [parts for file in images if len(parts := file.parts[len(data.path.parts) :]) > 1]
+    below: dict[str, set[str]] = defaultdict(set)
+    for parts in paths:
+        below[parts[0]].update(parts[1:-1][:1])
+    first: set[str] = next(iter(below.values()), set())
+    has_splits = all(map(_SPLITS.fullmatch, below))
+    has_scanners = (
+        data.use == "images"
+        and not has_splits
+        and len(first) > 1
+        and all(names == first for names in below.values())
+        and not all(re.search(r"\d", name) for name in first)  # such are numbered patients
+    )
+    level = int(has_splits or has_scanners)
+    paths = [parts for parts in paths if len(parts) > level + 1]
+    sizes = Counter(parts[level] for parts in paths)
+    if not 2 <= len(sizes) <= MAX_CLASSES or any(_MASK_WORD.fullmatch(n.lower()) for n in sizes):
+        return None
+    if headers:  # a folder with one patient is that patient's, not a class
+        by_class = defaultdict(list)
+        for entry in headers:
+            by_class[entry.file.path.parts[len(data.path.parts) + level :][:1]].append(entry)
+        sizes = Counter({name: _count_patients(by_class[(name,)]) for name in sizes})
+    if min(sizes.values()) < 2:
+        return None
+    data = replace(data, found=f"{data.found} in {len(sizes)} class folders")
+    if has_scanners:
+        keys = {"folders": "scanner/class", **data.keys, "split": "scanner"}
+        found = f"{data.found} of {len(below)} scanners"
+        return replace(data, found=found, keys=keys, sites=len(below))
+    depth = None  # of the paths that the table names; None for files
+    if headers:
+        depth = level + 1
+    elif data.use == "images":
+        patients = {parts[: level + 2] for parts in paths}
+        is_nested = all(len(parts) > level + 2 for parts in paths)
+        if is_nested and len(patients) >= MIN_PATIENT_FOLDERS * len(sizes):
+            depth = level + 2
+            found = f"{data.found}, with a folder per patient"
+            data = replace(data, found=found, patients=len(patients), has_patients=True)
+        elif not has_splits:
+            return data
+    table = [
+        {"file": "/".join(parts), "label": _name_class(parts[level])}
+        | ({"split": parts[0]} if has_splits else {})
+        for parts in dict.fromkeys(parts[:depth] for parts in paths)
+    ]
+    return replace(data, table=table, keys=_choose_volume_window(data.use, images) | {**data.keys})
+
+
+def _name_class(folder: str) -> str:
+    return re.sub(r"(?i)\.zip$", "", folder)
+
+
+# ------------------------------------------------------------------------------------------- masks
+
+
+def _has_masks_by_patient(base: Path) -> bool:
+    """Return whether the first folders in `base` each hold one volume and its masks."""
+    with suppress(DataError):
+        cases = list_cases(str(base), None).cases
+        for case in cases[:2]:
+            kinds = identify_files(case.image, case.where)
+            series = {kind.series for kind in kinds.values() if kind.name == "CT"}
+            volumes = [p for p, k in kinds.items() if k.name == NIFTI and _is_volume_name(p)]
+            if not (len(volumes) == 1 or series) or not _select_masks(case):
+                return False
+        return len(cases) > 1
+    return False
+
+
+def _is_volume_name(file: Path) -> bool:
+    return bool(IMAGE_NAME.fullmatch(get_stem(file)))
+
+
+def _select_masks(case: Case) -> dict[Path, str]:
+    """Return file -> "NIfTI", "RTSTRUCT" or "SEG" for the masks of a case."""
+    return {
+        file: kind.name
+        for file, kind in identify_files(case.mask, case.where).items()
+        if kind.name in (NIFTI, "RTSTRUCT", "SEG")
+        and not (kind.name == NIFTI and case.mask == case.image and _is_volume_name(file))
+    }
+
+
+def _pair_masks(base: Path, niftis: Iterable[Path]) -> list[Row]:
+    """Pair volumes and masks whose paths differ only in words such as "image" and "mask"."""
+    groups: dict[tuple[str, ...], list[tuple[str, str]]] = defaultdict(list)
+    for file in niftis:
+        path = file.relative_to(base).as_posix()
+        words = re.findall(r"[^\W\d_]+|\d+", re.sub(r"(?<=\d)_0000(?=\.nii)", "", path.lower()))
+        key = [w for w in words if not _MASK_WORD.fullmatch(w) and not _IMAGE_WORD.fullmatch(w)]
+        role = "mask" if any(map(_MASK_WORD.fullmatch, words)) else "image"
+        groups[tuple(key)].append((role, path))
+    pairs = (sorted(group) for group in groups.values())
+    return [dict(pair) for pair in pairs if [role for role, _ in pair] == ["image", "mask"]]
+
+
+def _describe_masks(
+    base: Path, layout: str, table: Path | None = None, pairs: Sequence[Row] = ()
+) -> RecognisedData:
+    """Return the source `volumes` with the structures that a sample of the masks has."""
+    keys: dict[str, object] = {"manifest": table} if table else {}
+    labels: Mapping[str, int] = {}
+    if pairs:
+        cases = [Case(str(base), base / p["image"], base / p["mask"], p["image"]) for p in pairs]
+    else:
+        listing = list_cases(str(base), table and str(table))
+        cases, labels = list(listing.cases), listing.labels
+    if labels:  # nnU-Net's masks are complete
+        keys["complete"] = names = list(labels)
+    else:
+        contoured = [_list_structures(case) for case in _take_sample(cases, SAMPLED_CASES)]
+        counts = Counter(name for own in contoured for name in own)
+        # a name that only one case has can be that of its patient
+        names = sorted(name for name, n in counts.items() if n > 1 or name.isdigit())
+        names.sort(key=lambda name: int(name) if name.isdigit() else 0)
+        structures = {f"label {n}" if n.isdigit() else n: _make_pattern(n) for n in names}
+        keys["structures"] = structures
+        if len(names) == 1 or not all(own & set(names) for own in contoured):
+            keys["complete"] = list(structures)
+    first = cases[0].image
+    volumes = filter(_is_volume_name, first.glob("*.nii*")) if first.is_dir() else [first]
+    if any(map(_holds_offset_values, volumes)):
+        keys["window"] = [1064, 400]
+    found = (
+        f"{format_count(len(cases), 'volume')} with masks of"
+        f" {format_count(len(names), 'structure')}, {layout}"
+    )
+    patients = len({case.patient for case in cases})
+    return RecognisedData("volumes", found, base, patients, keys, pairs)
+
+
+def _make_pattern(name: str) -> str:
+    return name if name.isdigit() else f"(?i){re.escape(name)}"
+
+
+def _list_structures(case: Case) -> set[str]:
+    """Return the names of the structures of a case; the numbers, if its masks have no names."""
+    names: set[str] = set()
+    masks = _select_masks(case)
+    for file, kind in masks.items():
+        if kind != NIFTI:
+            names.update(name.lower() for name in list_structure_names(file))
+        elif file == case.mask or len(masks) == 1:
+            voxels = read_nifti_mask(file, case.where)[0]
+            names.update(str(n) for n in np.flatnonzero(np.bincount(voxels.ravel("K"))) if n)
+        else:
+            names.add(get_stem(file).lower())
+    return {name for name in names if not _OUTLINE.fullmatch(name)}

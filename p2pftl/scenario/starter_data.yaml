@@ -1,0 +1,14 @@
+# A p2pftl scenario for your own data. See what it would do:  p2pftl plan $name.yaml
+# Run it:  p2pftl run $name.yaml     Change a key for one run:  p2pftl run $name.yaml --set rounds=40
+name: $name
+seed: 7       # the same seed gives the same result
+rounds: 20    # in each round, every twin trains locally, sends its model and merges those it receives
+
+topology: {use: ring, twins: $twins}    # one twin per site; also complete, star, grid, file ...
+
+data:
+$data
+
+$learning
+
+local_baseline: true    # also train every twin on its own data only, and report the difference

@@ -1,0 +1,224 @@
+"""`p2pftl new --data`: the starter for a folder can be planned as it is written."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from p2pftl.errors import DataError, UsageError
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import compile_plan
+from p2pftl.scenario.template import write_starter
+from tests.data.ct_volume import SECRET, make_volume, write_nifti, write_rtstruct, write_series
+
+DATA = Path("NAME: $1 #größe")
+CLASSES = ("clear", "spot")
+
+
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("scenarios").mkdir()
+    DATA.mkdir()
+
+
+def write_pictures(pattern, count=8, kind=np.uint8, top=100):
+    """Write pictures for both classes, of which the second is brighter."""
+    for label, name in enumerate(CLASSES):
+        for number in range(count):
+            path = DATA / pattern.format(name, number)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            noise = np.random.default_rng(list(bytes(path))).integers(0, top, (16, 16))
+            Image.fromarray((noise + top * label).astype(kind)).save(path)
+
+
+def write_dicom(pattern, count=4, suffix=".dcm"):
+    for label, name in enumerate(CLASSES):
+        for number in range(count):
+            hu = make_volume(label * count + number)[0][2:4]
+            for file in write_series(DATA / pattern.format(name, number), hu, f"{name}-{number}"):
+                file.rename(file.with_suffix(suffix))
+
+
+def write_volumes(image, mask="", count=8, offset=0):
+    pytest.importorskip("nibabel")
+    for number in range(count):
+        hu, labels = make_volume(number)
+        write_nifti(DATA / image.format(number, CLASSES[number % 2]), hu + np.int16(offset))
+        if mask:
+            write_nifti(DATA / mask.format(number), labels)
+
+
+def plan_starter(data=DATA):
+    """Write and plan the starter, and return its data source, catalogue and number of twins."""
+    starter = write_starter("scenarios/mine", data=data)
+    assert not starter.todo
+    assert SECRET not in starter.found + starter.path.read_text()
+    scenario = load_scenario(starter.path)
+    twins = len(compile_plan(scenario).shards)
+    return scenario.data.source, scenario.data.source.list_samples({}, 0), twins
+
+
+def count_patients(catalogue):
+    return len({sample.patient for sample in catalogue.samples})
+
+
+@pytest.mark.parametrize(
+    ("patterns", "count", "patients", "twins"),
+    [
+        (["{}/{}.png"], 3, 6, 2),
+        (["wrapper/{}/{}.png"], 20, 40, 4),
+        ([f"{{}}/{SECRET} {{}}/{k}.png" for k in (1, 2)], 6, 12, 2),
+        (["train/{}/{}.png", "test/{}/{}.png"], 6, 24, 3),
+        ([f"{site}/{{}}/{{}}.png" for site in ("east", "north", "west")], 4, 24, 3),
+    ],
+)
+def test_pictures_are_labelled_by_their_folders(patterns, count, patients, twins):
+    for pattern in patterns:
+        write_pictures(pattern, count)
+    _, catalogue, planned = plan_starter()
+    assert (catalogue.classes, count_patients(catalogue), planned) == (CLASSES, patients, twins)
+
+
+def test_pictures_may_be_zipped_and_have_16_bits():
+    write_pictures("{}/{}.png", kind=np.uint16, top=1000)
+    source, catalogue, _ = plan_starter(Path(shutil.make_archive("all", "zip", DATA)))
+    assert catalogue.classes == CLASSES
+    assert source.window is not None
+
+
+@pytest.mark.parametrize("table", [DATA / "truth.csv", Path("truth.csv")])
+def test_a_table_in_or_beside_the_folder_gives_labels_and_patients(table):
+    write_pictures("{}-{}.png")
+    lines = [f"{name}-{k}.png,{name},{name}{k // 2}" for name in CLASSES for k in range(8)]
+    table.write_text("\n".join(["file,label,patient", *lines]))
+    Path("other.csv").write_text("file,label\nelsewhere.png,a")
+    _, catalogue, _ = plan_starter()
+    assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
+
+
+def test_the_starter_learns_on_pictures():
+    write_pictures("{}/{}.png")
+    write_starter("mine", data=DATA)
+    changes = [word for key in ("rounds=3", "data.size=16") for word in ("--set", key)]
+    words = ["run", "mine.yaml", "--executor", "local", "--out", "out", *changes]
+    result = CliRunner().invoke(app, words)
+    assert result.exit_code == 0, result.output
+    assert "accuracy 1.000" in result.output
+
+
+def test_dicom_without_suffix_is_labelled_by_class_folders():
+    write_dicom(f"{{}}/{SECRET}{{}}/study", suffix="")
+    source, catalogue, _ = plan_starter()
+    assert type(source).__name__ == "Dicom"
+    assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
+
+
+def test_a_bare_pacs_export_says_which_table_to_add():
+    write_dicom(f"{SECRET}{{}}{{}}")
+    shutil.make_archive(str(DATA / "one"), "zip", DATA / f"{SECRET}spot0")
+    shutil.rmtree(DATA / f"{SECRET}spot0")
+    Image.new("L", (16, 16)).save(DATA / "icon.png")
+    result = CliRunner().invoke(app, ["new", "mine", "--data", str(DATA)])
+    assert result.exit_code == 0
+    assert all(word in result.output for word in ("16 DICOM", "mine-labels.csv", "PatientID,label"))
+    assert SECRET not in result.output
+    lines = [f"{name}-{number},{name}" for name in CLASSES for number in range(4)]
+    Path("mine-labels.csv").write_text("\n".join(["PatientID,label", *lines]))
+    compile_plan(load_scenario(Path("mine.yaml")))
+    assert count_patients(plan_starter()[1]) == 8  # now the table is found
+
+
+@pytest.mark.parametrize(
+    ("image", "mask"),
+    [
+        (SECRET + "{}/ct.nii.gz", SECRET + "{}/seg.nii.gz"),
+        ("images/{}.nii.gz", "masks/{}.nii.gz"),
+        ("volume-{}.nii", "segmentation-{}.nii"),
+        ("imagesTr/a_{}_0000.nii.gz", "labelsTr/a_{}.nii.gz"),
+    ],
+)
+def test_volumes_with_masks_are_segmented(image, mask):
+    write_volumes(image, mask, offset=1024)
+    source, catalogue, _ = plan_starter()
+    assert (catalogue.classes, source.window) == (("label 1", "label 2"), (1064, 400))
+    assert source.read(catalogue.samples[:1]).contoured.all()
+
+
+def test_nnunet_folders_name_their_structures():
+    write_volumes("imagesTr/a_{}_0000.nii.gz", "labelsTr/a_{}.nii.gz")
+    labels = {"background": 0, "liver": 1, "tumour": 2}
+    (DATA / "dataset.json").write_text(json.dumps({"labels": labels}))
+    source, catalogue, _ = plan_starter()
+    assert catalogue.classes == source.complete == ("liver", "tumour")
+    assert source.window == (40, 400)
+
+
+def test_a_mask_file_for_each_structure_is_named_after_it():
+    write_volumes("{}/ct.nii.gz", "{}/Left_lung.nii.gz")
+    write_volumes("{}/ct.nii.gz", "{}/heart.nii.gz")
+    source, catalogue, _ = plan_starter()
+    assert catalogue.classes == ("heart", "left_lung")
+    assert source.read(catalogue.samples[:1]).contoured.all()
+
+
+def test_dicom_series_with_contours_are_segmented_without_names_of_one_patient():
+    pytest.importorskip("highdicom")
+    for number in range(6):
+        hu, mask = make_volume(number)
+        series = write_series(DATA / str(number), hu, f"p{number}")
+        write_rtstruct(
+            DATA / str(number) / "rs", series, mask, ["Liver (all)", f"{SECRET}{number}"]
+        )
+    source, catalogue, _ = plan_starter()
+    assert catalogue.classes == ("liver (all)",)
+    assert source.read(catalogue.samples[:1]).masks[0].any()
+
+
+def test_volumes_in_class_folders_get_a_private_table_that_is_not_overwritten():
+    write_volumes("{1}/{0}.nii.gz")
+    source, catalogue, _ = plan_starter()
+    assert (type(source).__name__, catalogue.classes) == ("LabelledVolumes", CLASSES)
+    assert Path(source.manifest).stat().st_mode & 0o077 == 0
+    Path("scenarios/mine.yaml").unlink()
+    with pytest.raises(UsageError) as caught:
+        write_starter("scenarios/mine", data=DATA)
+    assert (caught.value.code, caught.value.where) == ("E601", "scenarios/mine-labels.csv")
+
+
+@pytest.mark.parametrize(
+    ("write", "use", "word"),
+    [
+        (lambda: write_pictures("{}{}.png"), "images", "file,label"),
+        (lambda: write_pictures("{}{}/1.png"), "images", "file,label"),
+        (lambda: write_pictures("{}/{}.png", 2), "images", "4 patients"),
+        (lambda: write_volumes("{}.nii.gz"), "labelled_volumes", "file,label"),
+    ],
+)
+def test_what_is_missing_is_named(write, use, word):
+    write()
+    starter = write_starter("mine", data=DATA)
+    assert f"use: {use}\n" in starter.path.read_text()
+    assert word in starter.todo
+
+
+@pytest.mark.parametrize(
+    ("write", "word"),
+    [
+        (DATA.rmdir, "folder"),
+        ((DATA / "notes.txt").touch, "NIfTI"),
+        (lambda: (write_pictures("{}/{}.png"), write_dicom("{}{}")), "16 DICOM"),
+    ],
+)
+def test_a_missing_empty_or_mixed_folder_is_one_error(write, word):
+    write()
+    with pytest.raises(DataError) as caught:
+        write_starter("scenarios/mine", data=DATA)
+    assert (caught.value.code, caught.value.where) == ("E301", str(DATA))
+    assert word in caught.value.problem
+    assert not list(Path("scenarios").iterdir())
