@@ -36,7 +36,7 @@ _COMMENTS = {
 _SIZES: dict[str, dict[str, object]] = {
     "images": {"size": 64},
     "dicom": {"size": 64},
-    "volumes": {"spacing": [3, 3, 3]},
+    "volumes": {"spacing": [4, 4, 4]},
     "labelled_volumes": {"spacing": [6, 6, 6]},
 }
 _BLOCK_HINT = """\
@@ -52,7 +52,7 @@ _LEARNING = {
     "volumes": """\
 task: {use: segmentation, dimensions: 3, balance: 0.5}    # a 3-D U-Net; dimensions: 2 for slices
 training: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 10, reset_optimizer: false}
-evaluate: {every: 5}    # rounds between tests, which take long on volumes""",
+evaluate: {every: 10}   # rounds between tests, which take long on volumes""",
     "labelled_volumes": """\
 model: {backbone: compact, weights: null}    # a small 3-D network
 training: {optimizer: adam, lr: 0.001, batch: 4, epochs: 1}    # per round""",
