@@ -86,7 +86,7 @@ def test_targets_need_a_table(pictures: Path) -> None:
         Images(str(pictures), targets=("dose",)).list_samples({}, 0)
 
 
-def test_the_phantom_knows_what_a_slice_shows(synthetic_cache: Path) -> None:
+def test_synthetic_slices_have_the_targets_of_their_masks(synthetic_cache: Path) -> None:
     settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(synthetic_cache)}
     source = SyntheticSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]
     scanners = {"ct-01": Scanner()}

@@ -86,7 +86,7 @@ def scanned(tmp_path_factory):
     return source, source.prepare(shards, {"ct": scanner}, 1, lambda *_: None)["ct"].train, scanner
 
 
-def test_files_of_the_phantom_say_how_they_were_scanned(scanned):
+def test_synthetic_files_say_how_they_were_scanned(scanned):
     _, samples, _ = scanned
     file = pydicom.dcmread(samples[0].file)
     mas = 100 * math.exp(0.01984 * (file.WaterEquivalentDiameter - 200))

@@ -40,7 +40,7 @@ HASHED_BYTES = 2**20
 # names of the volume in a folder where it lies beside its masks
 IMAGE_NAME = re.compile(r"(?!.*(mask|seg|label))(ct|image|volume)([^a-z].*)?", re.IGNORECASE)
 _OTHER_FILE = Reason(codes.NOT_A_CT_SLICE, "left out: neither CT slices nor volumes nor masks")
-_NOT_SECURE = Reason(codes.SERIES_SELECTION, "left out: no mask refers to their series")
+_NOT_MASKED = Reason(codes.SERIES_SELECTION, "left out: no mask refers to their series")
 _BLANK = Reason(codes.CONSTANT_IMAGE, "filled: every pixel has the same value, and is shown as air")
 _COPY = Reason(
     codes.DUPLICATE_IMAGE, "have the same images as others, and count as the same patient"
@@ -126,7 +126,7 @@ class VolumeFinder(FolderReader):
                 self.file_omissions += explain_other_file(path, _OTHER_FILE)
         ct = [path for path, kind in kinds.items() if kind.name == "CT"]
         masked = [path for path in ct if kinds[path].series in masked_series] or ct
-        self.file_omissions += [_NOT_SECURE] * (len(ct) - len(masked))
+        self.file_omissions += [_NOT_MASKED] * (len(ct) - len(masked))
         slices = self.read_headers([ListedFile(path, where) for path in (*masked, *unclear)])
         self.totals["slices"] += len(slices)
         if self.broken == "skip":  # so that a series that is no volume is never picked

@@ -313,7 +313,7 @@ def _render_neighbours(topology: Topology, round: int, most: int) -> list[str]:
             f"  {shorten_name(name, wide):<{wide}} {_render_bar(len(peers) / most_peers, 8):<8}"
             f" {len(peers):>4} {sign} "
         )
-        lines.append(start + _training_names(peers, 79 - len(start)))
+        lines.append(start + _fit_names(peers, 79 - len(start)))
     left = len(topology.names) - len(names)
     return [*lines, f"  ... and {format_count(left, 'more twin')}"] if left else lines
 
@@ -332,7 +332,7 @@ def _render_receivers(topology: Topology, round: int) -> list[str]:
     ]
 
 
-def _training_names(words: Sequence[str], width: int) -> str:
+def _fit_names(words: Sequence[str], width: int) -> str:
     """Return as many words as fit into `width`, and the number of the others."""
     text = " ".join(words)
     if len(text) <= width:

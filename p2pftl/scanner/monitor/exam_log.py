@@ -21,36 +21,36 @@ Load = tuple[float, int, float, float, float, str]
 _QUALITY = {"rdsr": "measured", "header": "derived"}
 
 
-def record_changed_exams(ledger: IngestStore, device: DeviceRecord, state: DeviceState) -> None:
+def record_changed_exams(store: IngestStore, device: DeviceRecord, state: DeviceState) -> None:
     """Queue the facts for all exams of a scanner whose files have changed.
 
     Args:
-        ledger: the ledger
+        store: the store
         device: the scanner
         state: its present state
     """
     changes = []
-    for study, arrived, old in ledger.changed_exams(device.name):
-        exam = _assess_study(ledger, device.name, study, arrived)
+    for study, arrived, old in store.changed_exams(device.name):
+        exam = _assess_study(store, device.name, study, arrived)
         changes.append((study, old, _serialize_exam(exam) if exam else {}))
     if not changes:
         return
     added: Counter[Load] = Counter()
     withdrawn: Counter[Load] = Counter()
     for study, old, new in sorted(changes, key=lambda change: _rank_exam(change[2])):
-        _record_exam(ledger, device, study, old, new)
+        _record_exam(store, device, study, old, new)
         before, after = Counter(_list_loads([old])), Counter(_list_loads([new]))
         added += after - before
         withdrawn += before - after
-    _record_tube_loads(ledger, device, state, sorted(added.elements()), bool(withdrawn))
-    _record_newest_dose(ledger, device)
+    _record_tube_loads(store, device, state, sorted(added.elements()), bool(withdrawn))
+    _record_newest_dose(store, device)
 
 
-def _assess_study(ledger: IngestStore, name: str, study: str, arrived: float) -> Exam | None:
-    reports = ledger.reports_of_exam(name, study)
-    if not reports and ledger.has_report(name, study):
+def _assess_study(store: IngestStore, name: str, study: str, arrived: float) -> Exam | None:
+    reports = store.reports_of_exam(name, study)
+    if not reports and store.has_report(name, study):
         return None  # its exposures were reported under another study before
-    series = [record.series_summary for record in ledger.series_of_study(name, study)]
+    series = [record.series_summary for record in store.series_of_study(name, study)]
     return assess_exam(reports, series, arrived)
 
 
@@ -81,7 +81,7 @@ def _list_loads(exams: Iterable[Mapping[str, Any]]) -> list[Load]:
 
 
 def _record_exam(
-    ledger: IngestStore,
+    store: IngestStore,
     device: DeviceRecord,
     study: str,
     old: Mapping[str, Any],
@@ -89,22 +89,22 @@ def _record_exam(
 ) -> None:
     """Save an exam and log its dose if that has changed; `old` and `new` are empty for none."""
     is_patient = bool(new) and new["dose"]["protocol"] != PHANTOM_PROTOCOL
-    ledger.save_exam(device.name, study, new["t"] if is_patient else None, new)
-    ledger.count_outcome("no load", new.get("no load", 0) - old.get("no load", 0))
+    store.save_exam(device.name, study, new["t"] if is_patient else None, new)
+    store.count_outcome("no load", new.get("no load", 0) - old.get("no load", 0))
     if old.get("source") == "header" and new.get("source") == "rdsr":
-        ledger.count_outcome("late")
+        store.count_outcome("late")
     if any(old.get(key) != new.get(key) for key in ("t", "dose")):
         data = {"exam": study, "dose": new.get("dose")}
         if old:
             data["replaces"] = "estimate" if old["source"] == "header" else "report"
-        ledger.queue_fact(device, "exam", (new or old)["t"], new.get("source", "rdsr"), data)
+        store.queue_fact(device, "exam", (new or old)["t"], new.get("source", "rdsr"), data)
     if new.get("sources", 1) > old.get("sources", 1):
         values = {"attributes.tube.sources": new["sources"]}
-        ledger.queue_fact(device, "observed", new["t"], "rdsr", {"values": values})
+        store.queue_fact(device, "observed", new["t"], "rdsr", {"values": values})
 
 
 def _record_tube_loads(
-    ledger: IngestStore,
+    store: IngestStore,
     device: DeviceRecord,
     state: DeviceState,
     added: list[Load],
@@ -116,39 +116,39 @@ def _record_tube_loads(
     """
     for t, _, kvp, ma, seconds, source in added:
         load = {"kvp": kvp, "ma": ma, "s": seconds, "quality": _QUALITY[source]}
-        ledger.queue_fact(device, "exposed", t, source, load)
+        store.queue_fact(device, "exposed", t, source, load)
     installed, last = state.get("tube.installed"), device.last_exposure
     in_order = not added or all(t is None or t < added[0][0] for t in (installed, last))
     if added:
         device.last_exposure = added[-1][0] if last is None else max(last, added[-1][0])
     if in_order and not withdrawn:
         return
-    loads = sorted(_list_loads(ledger.all_exams(device.name)))
+    loads = sorted(_list_loads(store.all_exams(device.name)))
     loads = [load for load in loads if installed is None or load[0] >= installed]
     t, source = (loads[-1][0], loads[-1][5]) if loads else (installed or last or 0.0, "rdsr")
     tube = Tube(wear=state.wear, t=loads[0][0] if loads else t)
     for start, _, kvp, ma, seconds, _ in loads:
         tube = tube.cool_until(start).expose(kvp, ma, seconds)
     totals = {name: getattr(tube, name) for name in ("t", *TUBE_TOTALS)}
-    ledger.queue_fact(device, "recounted", t, source, {"tube": totals, "quality": _QUALITY[source]})
+    store.queue_fact(device, "recounted", t, source, {"tube": totals, "quality": _QUALITY[source]})
 
 
-def _record_newest_dose(ledger: IngestStore, device: DeviceRecord) -> None:
+def _record_newest_dose(store: IngestStore, device: DeviceRecord) -> None:
     """Show the dose of the newest exam of a patient in the state, whichever arrived last."""
-    exam = max(ledger.newest_exams(device.name), key=_rank_exam, default={})
+    exam = max(store.newest_exams(device.name), key=_rank_exam, default={})
     dose = exam.get("dose", {})
     shown = [exam[key] for key in ("t", "source", "dose", "ssde")] if exam else []
     if shown == device.recorded_dose:
         return
     t, source = (shown or device.recorded_dose)[:2]
     device.recorded_dose = shown
-    ledger.mark_changed(device)
+    store.mark_changed(device)
     values = {
         "config.ctdi_mGy": dose.get("ctdi"),
         "config.ctdi_phantom": dose.get("ctdi_phantom"),
         "config.ssde_mGy": exam.get("ssde"),
     }
-    ledger.queue_fact(device, "observed", t, source, {"values": values})
+    store.queue_fact(device, "observed", t, source, {"values": values})
     quality = "derived" if dose.get("estimated") else "measured"
     total = {"config.dlp_mGy_cm": dose.get("dlp")}
-    ledger.queue_fact(device, "observed", t, source, {"values": total, "quality": quality})
+    store.queue_fact(device, "observed", t, source, {"values": total, "quality": quality})

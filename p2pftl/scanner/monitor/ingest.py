@@ -75,29 +75,29 @@ class IngestResult:
 
 
 class DicomIngest:
-    """Ingest into the twins of one folder, which holds a log NAME.device.jsonl each and a ledger.
+    """Ingest into the twins of one folder, which holds a log NAME.device.jsonl each and a store.
 
     Args:
         out: folder of the twins, created if missing
         site: rule by which the site marks images of phantoms
 
     Attributes:
-        ledger: counts, unfinished series and pending facts
+        store: counts, unfinished series and pending facts
         logs: name of the twin -> its log
 
     Raises:
         UsageError: E510 if the folder cannot be written, E512 if another process uses it
-        CheckpointError: E501, E502, E505, E509 if the ledger or a log cannot be read or written
+        CheckpointError: E501, E502, E505, E509 if the store or a log cannot be read or written
     """
 
     def __init__(self, out: Path, site: SitePhantomRule = NO_SITE_RULE) -> None:
         self.out, self._site = out, site
-        self.ledger = IngestStore(out)
+        self.store = IngestStore(out)
         self.logs: dict[str, DeviceLog] = {}
         try:
             self._restore()
         except BaseException:
-            self.ledger.close()
+            self.store.close()
             raise
 
     def __enter__(self) -> DicomIngest:
@@ -109,7 +109,7 @@ class DicomIngest:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.ledger.close()
+        self.store.close()
 
     def log_path(self, name: str) -> Path:
         """Return the path of a twin's log."""
@@ -132,7 +132,7 @@ class DicomIngest:
             with _open_readable(path, where) as file:
                 content = self._read(file, where)
                 if isinstance(content, list) and content[0].phantom:
-                    new_phantom = not self.ledger.is_known(content[0].instance)
+                    new_phantom = not self.store.is_known(content[0].instance)
                     if new_phantom:
                         readings = measure_received_phantom(file, content, now, where)
         except DataError as problem:
@@ -145,16 +145,16 @@ class DicomIngest:
             else:
                 result = self._add_image(content, now, previous_outcome)
                 for reading in readings:
-                    self.ledger.save_reading(result.twin, content[0].study, now, reading)
+                    self.store.save_reading(result.twin, content[0].study, now, reading)
                 if new_phantom and not readings:
-                    self.ledger.count_outcome(UNJUDGED_PHANTOM)
+                    self.store.count_outcome(UNJUDGED_PHANTOM)
         counted_before = is_counted_outcome(previous_outcome)
         if result.outcome == FILE_GONE or (result.outcome == "again" and counted_before):
             return result
         if previous_outcome and not counted_before:
             # the file is complete now, or has another error
-            self.ledger.count_outcome(previous_outcome, -1)
-        self.ledger.count_outcome(result.outcome)
+            self.store.count_outcome(previous_outcome, -1)
+        self.store.count_outcome(result.outcome)
         return result
 
     def finish_series(
@@ -167,7 +167,7 @@ class DicomIngest:
             series_timeout: seconds without a new image after which the configuration is recorded
             report_timeout: seconds without a new image after which the exposures are recorded
         """
-        unfinished = self.ledger.unfinished_series()
+        unfinished = self.store.unfinished_series()
         complete = [
             series
             for series in unfinished
@@ -175,30 +175,30 @@ class DicomIngest:
         ]
         for series in sorted(complete, key=lambda series: _rank_series(series, now)):
             self._record_configuration(series.name, series.series_summary.study, now)
-            self.ledger.save_series(replace(series, stage=SERIES_DESCRIBED))
+            self.store.save_series(replace(series, stage=SERIES_DESCRIBED))
         report_timeout = max(report_timeout, series_timeout)
         for series in unfinished:
             if series.quiet_seconds(now) >= report_timeout:
-                self.ledger.save_series(replace(series, stage=SERIES_DONE))
-                self.ledger.mark_exam_changed(series.name, series.series_summary.study, now)
-        for name, device in sorted(self.ledger.device_records.items()):
-            record_changed_exams(self.ledger, device, self._get_state(name))
+                self.store.save_series(replace(series, stage=SERIES_DONE))
+                self.store.mark_exam_changed(series.name, series.series_summary.study, now)
+        for name, device in sorted(self.store.device_records.items()):
+            record_changed_exams(self.store, device, self._get_state(name))
             self._record_counts(device, now)
 
     def add_fact(
         self, name: str, kind: str, t: float, source: str, data: Mapping[str, Any]
     ) -> None:
         """Add a fact, such as a service, to the log of twin `name`; `commit` writes it."""
-        self.ledger.queue_fact(self.ledger.device_records[name], kind, t, source, data)
+        self.store.queue_fact(self.store.device_records[name], kind, t, source, data)
 
     def commit(self) -> None:
-        """Save the ledger and write the pending facts to the logs.
+        """Save the store and write the pending facts to the logs.
 
         Raises:
             CheckpointError: E509 if a file cannot be written
         """
-        self.ledger.commit()
-        pending = self.ledger.pending_facts()
+        self.store.commit()
+        pending = self.store.pending_facts()
         if not pending:
             return
         heads = {}
@@ -215,8 +215,8 @@ class DicomIngest:
             if log is not None:
                 append_log_entries(self.log_path(name), log, since)
                 self.logs[name], heads[name] = log, log.head_hash
-        self.ledger.remove_written_facts(pending, heads)
-        self.ledger.commit()
+        self.store.remove_written_facts(pending, heads)
+        self.store.commit()
 
     # ------------------------------------------------------------------ reading
 
@@ -225,11 +225,11 @@ class DicomIngest:
         kind, data = read_dicom_header(file, where)
         match kind:
             case "image":
-                return headers.parse_frames(data, where, self.ledger.salt, self._site)
+                return headers.parse_frames(data, where, self.store.salt, self._site)
             case "report":
-                return rdsr.parse_dose_report(data, where, self.ledger.salt, self._site)
+                return rdsr.parse_dose_report(data, where, self.store.salt, self._site)
             case "dose page":
-                return parse_dose_page(data, self.ledger.salt, self._site)
+                return parse_dose_page(data, self.store.salt, self._site)
             case "foreign":
                 raise DataError(
                     codes.NOT_A_CT_SLICE, "is not of a CT scanner", where=where, fix="leave it out"
@@ -242,11 +242,11 @@ class DicomIngest:
         image = frames[0]
         t = now if image.t is None else image.t
         device = self._find_or_add_device(image.device, image.study, t)
-        if not self.ledger.remember_key(image.instance):
+        if not self.store.remember_key(image.instance):
             return self._count_duplicate(device, previous_outcome)
-        self.ledger.save_study(image.study, device.name)
+        self.store.save_study(image.study, device.name)
         self._count_odd_values(name for frame in frames for name in frame.odd_values)
-        known = self.ledger.find_series(device.name, image.series)
+        known = self.store.find_series(device.name, image.series)
         candidates: list[Mapping[str, Any]] = [_extract_image_values(frame) for frame in frames]
         if known is None:
             device.studies += 1
@@ -258,12 +258,12 @@ class DicomIngest:
             summary = summary.add_image(frame)
         # a finished series is opened again, so that a pause in the transfer changes no value
         values = min(candidates, key=_make_image_sort_key)
-        self.ledger.save_series(SeriesRecord(device.name, summary, SERIES_OPEN, now, values))
+        self.store.save_series(SeriesRecord(device.name, summary, SERIES_OPEN, now, values))
         device.images += 1
         device.phantoms += image.phantom
         if image.t is not None and (device.last_header is None or image.t > device.last_header):
             device.last_header, device.lag_s = image.t, now - image.t
-        self.ledger.mark_changed(device)
+        self.store.mark_changed(device)
         return IngestResult("phantom" if image.phantom else "image", device.name)
 
     def _add_dose_report(
@@ -271,26 +271,26 @@ class DicomIngest:
     ) -> IngestResult:
         t = now if report.t is None else report.t
         device = self._find_or_add_device(report.device, report.study, t)
-        if not self.ledger.remember_key(report.instance):
+        if not self.store.remember_key(report.instance):
             return self._count_duplicate(device, previous_outcome)
-        self.ledger.save_study(report.study, device.name)
-        self.ledger.save_report(device.name, report, now)
+        self.store.save_study(report.study, device.name)
+        self.store.save_report(device.name, report, now)
         self._count_odd_values(report.odd_values)
         device.gaps = (device.gaps or 0) + report.missing_events
         device.last_rdsr = max(t, t if device.last_rdsr is None else device.last_rdsr)
-        self.ledger.mark_changed(device)
+        self.store.mark_changed(device)
         return IngestResult("report", device.name)
 
     def _count_odd_values(self, names: Iterable[str]) -> None:
         for name in set(names):
-            self.ledger.count_outcome(ODD_VALUE + name)
+            self.store.count_outcome(ODD_VALUE + name)
 
     def _get_state(self, name: str) -> DeviceState:
         return self.logs[name].state if name in self.logs else DeviceState()
 
     def _count_duplicate(self, device: DeviceRecord, previous_outcome: str) -> IngestResult:
         device.duplicates += not is_counted_outcome(previous_outcome)
-        self.ledger.mark_changed(device)
+        self.store.mark_changed(device)
         return IngestResult("again", device.name)
 
     def _find_or_add_device(self, file: DeviceIdentity, study: str, t: float) -> DeviceRecord:
@@ -300,36 +300,36 @@ class DicomIngest:
         it into reports, not into images); or by the study, if the file or the twin does not
         identify its scanner.
         """
-        devices = self.ledger.device_records
-        name = self.ledger.find_device(file.key)
-        at_station = self.ledger.find_device(file.station_key or "") if name is None else None
+        devices = self.store.device_records
+        name = self.store.find_device(file.key)
+        at_station = self.store.find_device(file.station_key or "") if name is None else None
         if at_station and devices[at_station].serial is None:
             name, devices[at_station].serial = at_station, file.serial
             values = {"attributes.serial_hmac": file.serial}
-            self.ledger.queue_fact(devices[name], "observed", t, "header", {"values": values})
-        if name is None and (known := self.ledger.find_study(study)):
+            self.store.queue_fact(devices[name], "observed", t, "header", {"values": values})
+        if name is None and (known := self.store.find_study(study)):
             candidate = devices[known]
             if candidate.vendor == file.vendor and (candidate.anonymous or file.anonymous):
                 name = candidate.name
         if name is None:
             name = self._add_device(file, t)
         for key in filter(None, (file.key, file.station_key)):
-            self.ledger.bind_device_key(key, name)
+            self.store.bind_device_key(key, name)
         return devices[name]
 
     def _add_device(self, file: DeviceIdentity, t: float) -> str:
         """Add a twin named after the vendor, as siemens-1, and return its name."""
-        vendors = [device.vendor for device in self.ledger.device_records.values()]
+        vendors = [device.vendor for device in self.store.device_records.values()]
         name = f"{file.vendor.lower()}-{1 + vendors.count(file.vendor)}"
         device = DeviceRecord(name, file.vendor, file.model, file.serial, file.anonymous)
-        self.ledger.add_device(device)
-        self.ledger.queue_fact(device, "created", t, "header", {})
+        self.store.add_device(device)
+        self.store.queue_fact(device, "created", t, "header", {})
         values = {
             "attributes.vendor": file.vendor,
             "attributes.model": file.model,
             "attributes.serial_hmac": file.serial,
         }
-        self.ledger.queue_fact(device, "observed", t, "header", {"values": values})
+        self.store.queue_fact(device, "observed", t, "header", {"values": values})
         return name
 
     # ------------------------------------------------------------------ recording
@@ -339,10 +339,10 @@ class DicomIngest:
 
         Phantoms and reformatted series are skipped.
         """
-        device = self.ledger.device_records[name]
+        device = self.store.device_records[name]
         candidates = [
             series
-            for series in self.ledger.series_of_study(name, study)
+            for series in self.store.series_of_study(name, study)
             if series.series_summary.original and not series.series_summary.phantom
         ]
         if not candidates:
@@ -359,8 +359,8 @@ class DicomIngest:
             for values in (measured, derived):
                 if path in values:
                     values[path] = value
-        self.ledger.queue_fact(device, "observed", t, "header", {"values": measured})
-        self.ledger.queue_fact(
+        self.store.queue_fact(device, "observed", t, "header", {"values": measured})
+        self.store.queue_fact(
             device, "observed", t, "header", {"values": derived, "quality": "derived"}
         )
         device.last_configuration, device.configured_by = configuration, study
@@ -369,7 +369,7 @@ class DicomIngest:
             for path, value in {**measured, **derived}.items()
             if value is None and derived.get(path) is None
         )
-        self.ledger.mark_changed(device)
+        self.store.mark_changed(device)
 
     def _select_configuration_values(
         self, name: str, image: Mapping[str, Any]
@@ -405,16 +405,16 @@ class DicomIngest:
         )
         values = {f"sync.{name}": getattr(device, name) for name in names}
         if values != device.recorded_counts:
-            self.ledger.queue_fact(device, "observed", now, "log", {"values": values})
+            self.store.queue_fact(device, "observed", now, "log", {"values": values})
             device.recorded_counts = values
 
     # ------------------------------------------------------------------ after a stop
 
     def _restore(self) -> None:
         """Read the logs, and write the facts that a crash left pending."""
-        pending = self.ledger.pending_facts()
+        pending = self.store.pending_facts()
         incomplete = {fact.name for fact in pending}
-        for name, device in self.ledger.device_records.items():
+        for name, device in self.store.device_records.items():
             if name in incomplete:
                 _remove_partial_line(self.log_path(name))
                 if not self.log_path(name).exists():
@@ -432,7 +432,7 @@ class DicomIngest:
             if name not in incomplete:
                 # entries may have been added by another program
                 device.entry_count, device.head_hash = len(log), log.head_hash
-                self.ledger.mark_changed(device)
+                self.store.mark_changed(device)
         self.commit()
 
 
@@ -508,7 +508,7 @@ def _rank_series(series: SeriesRecord, now: float) -> tuple[float, str]:
 
 
 def _remove_partial_line(path: Path) -> None:
-    """Remove an incomplete last line that a crash left; the ledger still has its fact."""
+    """Remove an incomplete last line that a crash left; the store still has its fact."""
     if not path.exists():
         return
     data = path.read_bytes()

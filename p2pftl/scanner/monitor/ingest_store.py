@@ -22,8 +22,8 @@ from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.irradiation import SeriesSummary, serialize_series
 from p2pftl.scanner.readers.rdsr import DoseReport
 
-LEDGER_FILE = "sync.sqlite"
-LEDGER_FORMAT = b"4"
+STORE_FILE = "sync.sqlite"
+STORE_FORMAT = b"4"
 # stage of a series: images arriving, configuration recorded, exposure recorded
 SERIES_OPEN, SERIES_DESCRIBED, SERIES_DONE = 0, 1, 2
 
@@ -58,7 +58,7 @@ CREATE TABLE readings (id INTEGER PRIMARY KEY, name TEXT, study TEXT, arrived RE
 
 @dataclass
 class DeviceRecord:
-    """What the ledger stores about one device, besides its log.
+    """What the store stores about one device, besides its log.
 
     Attributes:
         name: name of the twin
@@ -163,7 +163,7 @@ class PendingReading:
 
 
 class IngestStore:
-    """The ledger of one folder of device logs; changes are saved by `commit`.
+    """The store of one folder of device logs; changes are saved by `commit`.
 
     Attributes:
         salt: key of the keyed hashes
@@ -176,7 +176,7 @@ class IngestStore:
 
     def __init__(self, folder: Path) -> None:
         self._where = folder.name
-        path = folder / LEDGER_FILE
+        path = folder / STORE_FILE
         self._db = self._open(folder, path)
         self.salt = Salt(bytes(self._select_value("SELECT value FROM meta WHERE name = 'key'")))
         self.device_records: dict[str, DeviceRecord] = {}
@@ -203,7 +203,7 @@ class IngestStore:
                     db.execute(statement)
                 db.executemany(
                     "INSERT INTO meta VALUES (?, ?)",
-                    [("format", LEDGER_FORMAT), ("key", secrets.token_bytes(32))],
+                    [("format", STORE_FORMAT), ("key", secrets.token_bytes(32))],
                 )
             stored_format = db.execute("SELECT value FROM meta WHERE name = 'format'").fetchone()
         except sqlite3.OperationalError as failure:
@@ -223,7 +223,7 @@ class IngestStore:
         except sqlite3.DatabaseError:
             problem = CheckpointError(
                 codes.DAMAGED_STATE,
-                f"{LEDGER_FILE} is damaged",
+                f"{STORE_FILE} is damaged",
                 where=self._where,
                 fix="choose another --out; all files are then read again",
             )
@@ -235,12 +235,12 @@ class IngestStore:
                 fix="choose another --out",
             )
         else:
-            if stored_format and bytes(stored_format[0]) == LEDGER_FORMAT:
+            if stored_format and bytes(stored_format[0]) == STORE_FORMAT:
                 return db
             db.close()
             problem = CheckpointError(
                 codes.INCOMPATIBLE_VERSION,
-                f"{LEDGER_FILE} was written by another version of p2pftl",
+                f"{STORE_FILE} was written by another version of p2pftl",
                 where=self._where,
                 fix="choose another --out; all files are then read again",
             )
@@ -267,7 +267,7 @@ class IngestStore:
         self.count_outcome(outcome, count - self.outcome_counts().get(outcome, 0))
 
     def outcome_counts(self) -> dict[str, int]:
-        """Return outcome -> number of files, since the ledger was created."""
+        """Return outcome -> number of files, since the store was created."""
         rows = self._execute("SELECT outcome, n FROM tally WHERE n > 0 ORDER BY outcome")
         return {str(outcome): int(n) for outcome, n in rows}
 
@@ -490,7 +490,7 @@ class IngestStore:
         except sqlite3.DatabaseError:
             problem = CheckpointError(
                 codes.DISK_FULL,
-                f"{LEDGER_FILE} cannot be written or read",
+                f"{STORE_FILE} cannot be written or read",
                 where=self._where,
                 fix="free some space",
             )

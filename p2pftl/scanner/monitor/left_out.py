@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from p2pftl import codes
 
-ODD_VALUE = "odd value: "  # prefix of an outcome in the ledger; the name of the attribute follows
+ODD_VALUE = "odd value: "  # prefix of an outcome in the store; the name of the attribute follows
 
 # outcome -> files that are rightly not read
 SET_ASIDE = {

@@ -43,7 +43,7 @@ def judge_pending_phantoms(
     """
     policy = policy or QaPolicy()
     studies: dict[tuple[str, str], list[PendingReading]] = {}
-    for reading in ingest.ledger.pending_readings():
+    for reading in ingest.store.pending_readings():
         studies.setdefault((reading.name, reading.study), []).append(reading)
     complete = [
         readings
@@ -56,9 +56,9 @@ def judge_pending_phantoms(
         names = (name, log.state.get("attributes.model"), log.state.get("attributes.vendor"))
         own = [readings for readings in complete if readings[0].name == name]
         if unjudged := _judge_studies(updated, own, policy, names):
-            ingest.ledger.count_outcome(UNJUDGED_PHANTOM, unjudged)
+            ingest.store.count_outcome(UNJUDGED_PHANTOM, unjudged)
         for readings in own:
-            ingest.ledger.remove_readings(readings)
+            ingest.store.remove_readings(readings)
         scanner_policy = apply_rules(policy, find_rules(policy, names))
         qa_update.record_overdue_phantom(updated, now, SECONDS_PER_DAY, scanner_policy)
         if len(updated) > len(log):

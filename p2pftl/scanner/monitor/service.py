@@ -11,7 +11,7 @@ from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.errors import CheckpointError, UsageError, suggest_name
 from p2pftl.scanner.monitor.ingest import DicomIngest
-from p2pftl.scanner.monitor.ingest_store import LEDGER_FILE
+from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 from p2pftl.scanner.qa import lifecycle
 from p2pftl.scanner.qa.lifecycle import REBASELINING_SERVICES, LifecycleTransition
 from p2pftl.scanner.state.device_state import DeviceState
@@ -51,7 +51,7 @@ def record_service(
         CheckpointError: E501 if the folder has no watched twins
         UsageError: E510 if the folder cannot be written, E613 for an unknown name or kind
     """
-    if not (out / LEDGER_FILE).is_file():
+    if not (out / STORE_FILE).is_file():
         raise CheckpointError(
             codes.RUN_NOT_FOUND,
             "no watched scanners in this folder",

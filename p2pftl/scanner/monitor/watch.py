@@ -2,7 +2,7 @@
 
 The folder is polled, and a file is read when it has stopped changing. Subfolders are included;
 links, hidden files and unfinished files (.part, .tmp) are only counted. A damaged file is read
-again when it changes. The ledger remembers the files that were read by inode, so that a restart or
+again when it changes. The store remembers the files that were read by inode, so that a restart or
 a new name does not count them again.
 """
 
@@ -120,10 +120,10 @@ def _count(number: int, singular: str) -> str:
 
 
 def collect_sync_totals(ingest: DicomIngest) -> SyncTotals:
-    """Return the totals since the ledger of these twins was created."""
-    counts = ingest.ledger.outcome_counts()
+    """Return the totals since the store of these twins was created."""
+    counts = ingest.store.outcome_counts()
     phantoms = counts.pop("phantom", 0)
-    devices = sorted(ingest.ledger.device_records.items())
+    devices = sorted(ingest.store.device_records.items())
     return SyncTotals(
         images=counts.pop("image", 0) + phantoms,
         phantoms=phantoms,
@@ -172,7 +172,7 @@ class _File:
         inode: device and inode number
         place: keyed hash of the path
         marks: size in bytes, mtime and ctime in ns
-        row: its id in the ledger, None for a new file
+        row: its id in the store, None for a new file
         previous_outcome: what became of it when it was read last, "" for a new file
     """
 
@@ -235,7 +235,7 @@ class FolderWatcher:
             return 0
         if outcome == "again" and is_counted_outcome(file.previous_outcome):
             outcome = file.previous_outcome
-        self.ingest.ledger.save_file(file.row, file.inode, file.place, file.marks, outcome)
+        self.ingest.store.save_file(file.row, file.inode, file.place, file.marks, outcome)
         return 1
 
     def _find_new_files(self, tick: float) -> Iterator[_File]:
@@ -254,7 +254,7 @@ class FolderWatcher:
             remaining += sorted(folder.subfolders, reverse=True)
             all_done = True
             for entry in entries:
-                file, done = self._compare_with_ledger(entry)
+                file, done = self._compare_with_store(entry)
                 all_done = all_done and done
                 if file:
                     yield file
@@ -262,7 +262,7 @@ class FolderWatcher:
         for path in self._folders.keys() - visited:
             del self._folders[path]
         ignored = sum(folder.ignored for folder in self._folders.values())
-        self.ingest.ledger.set_outcome_count("ignored", ignored)
+        self.ingest.store.set_outcome_count("ignored", ignored)
 
     def _list_folder(
         self, path: str, tick: float, list_all: bool
@@ -297,20 +297,20 @@ class FolderWatcher:
         deleted = isinstance(failure, FileNotFoundError | NotADirectoryError)
         if path not in self._unreadable_folders and not deleted:
             self._unreadable_folders.add(path)
-            self.ingest.ledger.count_outcome(translate_os_error(failure, "").code)
+            self.ingest.store.count_outcome(translate_os_error(failure, "").code)
 
-    def _compare_with_ledger(self, entry: os.DirEntry[str]) -> tuple[_File | None, bool]:
+    def _compare_with_store(self, entry: os.DirEntry[str]) -> tuple[_File | None, bool]:
         """Return the file if it must be read, and whether nothing is left to do about it."""
         try:
             status = entry.stat(follow_symlinks=False)
         except OSError:
             return None, True  # deleted a moment ago
-        ledger = self.ingest.ledger
+        store = self.ingest.store
         inode = f"{status.st_dev}:{status.st_ino}"
-        place = ledger.salt.hash_text("place", entry.path)
+        place = store.salt.hash_text("place", entry.path)
         # SQLite has 64 bits; a share may give times in the year 1601
         marks = (status.st_size, status.st_mtime_ns % 2**63, status.st_ctime_ns % 2**63)
-        known = ledger.find_file(inode)
+        known = store.find_file(inode)
         if known is None:
             return _File(entry.path, inode, place, marks), False
         row, known_place, size, mtime, ctime, outcome = known
@@ -318,7 +318,7 @@ class FolderWatcher:
         if known_place != place:
             if not same_content:  # a new file that got the inode of a deleted one
                 return _File(entry.path, inode, place, marks), False
-            ledger.save_file(row, inode, place, marks, outcome)  # renamed, or a hard link
+            store.save_file(row, inode, place, marks, outcome)  # renamed, or a hard link
             return None, readable
         if same_content and (readable or ctime == marks[2]):
             return None, readable
@@ -357,7 +357,7 @@ def watch_folder(
     Raises:
         DataError: E301, E307 if `folder` cannot be read
         UsageError: E510, E512 if `out` cannot be used, E602 if it is inside `folder`
-        CheckpointError: E5xx if a log or the ledger is damaged or cannot be written
+        CheckpointError: E5xx if a log or the store is damaged or cannot be written
     """
     if Path(os.path.realpath(out)).is_relative_to(os.path.realpath(folder)):
         raise UsageError(

@@ -27,6 +27,7 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.synthetic.sources.case_rendering import render_cases, serve_cases
+from p2pftl.synthetic.sources.names import RANDOM_KEY, UNRENDERED
 from p2pftl.synthetic.sources.thorax import (
     TASK_CLASSES,
     SyntheticTask,
@@ -84,7 +85,7 @@ class SyntheticBoxes(DataSource):
             DataError: E304 if a class would have fewer than 2 patients
         """
         samples = tuple(
-            Sample(f"phantom:{patient}", index, label, f"p{patient:04d}")
+            Sample(f"{UNRENDERED}{patient}", index, label, f"p{patient:04d}")
             for patient, label in enumerate(draw_labels(self.task, self.patients, seed))
             for index in range(self._images_per_patient)
         )
@@ -125,7 +126,7 @@ class SyntheticBoxes(DataSource):
         boxes, kinds, sides = [], [], []
         for row, sample in enumerate(samples):
             where = f"phantom cache: image {row + 1} of the {len(samples)} asked for"
-            if sample.file.startswith("phantom:"):
+            if sample.file.startswith(UNRENDERED):
                 raise DataError(
                     codes.DATA_NOT_FOUND,
                     "does not exist yet",
@@ -150,7 +151,7 @@ class SyntheticBoxes(DataSource):
     def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> SyntheticCase:
         """Return the description of one patient's images from one scanner."""
         return SyntheticCase(
-            seed=derive_seed(seed, "phantom", "patient", sample.patient),
+            seed=derive_seed(seed, RANDOM_KEY, "patient", sample.patient),
             pathology=choose_pathology(self.task, sample, seed),
             view=self.view,
             size=self.size,

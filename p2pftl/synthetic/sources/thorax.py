@@ -33,6 +33,7 @@ from p2pftl.errors import DataError
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.synthetic.anatomy.render import RenderedSlices, RenderRequest, render_in_parallel
 from p2pftl.synthetic.modulation import measure_water_diameter
+from p2pftl.synthetic.sources.names import RANDOM_KEY, UNRENDERED
 
 if TYPE_CHECKING:  # it imports scipy, which list_samples() does not need
     from p2pftl.synthetic.anatomy.lesions import Pathology
@@ -89,7 +90,7 @@ class SyntheticCT(DataSource):
             DataError: E304 if a class would have fewer than 2 patients
         """
         samples = tuple(
-            Sample(f"phantom:{patient * self.slices + index}", index, label, f"p{patient:04d}")
+            Sample(f"{UNRENDERED}{patient * self.slices + index}", index, label, f"p{patient:04d}")
             for patient, label in enumerate(draw_labels(self.task, self.patients, seed))
             for index in range(self.slices)
         )
@@ -137,7 +138,7 @@ class SyntheticCT(DataSource):
         sides: list[float] = []
         for row, sample in enumerate(samples):
             where = f"phantom cache: slice {row + 1} of the {len(samples)} asked for"
-            if sample.file.startswith("phantom:"):
+            if sample.file.startswith(UNRENDERED):
                 raise DataError(
                     codes.DATA_NOT_FOUND,
                     "does not exist yet",
@@ -187,9 +188,9 @@ class SyntheticCT(DataSource):
     def _choose_pathology(self, sample: Sample, seed: int) -> Pathology:
         return choose_pathology(self.task, sample, seed)
 
-    def _plan_series(self, sample: Sample, scanner: Scanner, seed: int) -> PhantomSeries:
+    def _plan_series(self, sample: Sample, scanner: Scanner, seed: int) -> SyntheticSeries:
         """Return the series of the patient of `sample`, scanned by `scanner`."""
-        patient_seed = derive_seed(seed, "phantom", "patient", sample.patient)
+        patient_seed = derive_seed(seed, RANDOM_KEY, "patient", sample.patient)
         pathology = self._choose_pathology(sample, seed)
         name = derive_seed(
             patient_seed,
@@ -205,8 +206,8 @@ class SyntheticCT(DataSource):
         request = RenderRequest(
             patient_seed, pathology, self.size, self.slices, scanner.slice_mm, scanner.kvp
         )
-        folder = get_cache_folder(self.cache) / "phantom" / f"{name:032x}"
-        return PhantomSeries(sample.patient, request, scanner, folder)
+        folder = get_cache_folder(self.cache) / RANDOM_KEY / f"{name:032x}"
+        return SyntheticSeries(sample.patient, request, scanner, folder)
 
 
 def draw_labels(task: SyntheticTask, patients: int, seed: int) -> list[int]:
@@ -224,14 +225,14 @@ def draw_labels(task: SyntheticTask, patients: int, seed: int) -> list[int]:
             fix=f"at least {2 * classes}",
         )
     labels = np.arange(patients) % classes
-    return [int(label) for label in make_generator(seed, "phantom", "labels").permutation(labels)]
+    return [int(label) for label in make_generator(seed, RANDOM_KEY, "labels").permutation(labels)]
 
 
 def choose_pathology(task: SyntheticTask, sample: Sample, seed: int) -> Pathology:
     """Return the pathology of the sample's class; an opacity is one of three at random."""
     name = TASK_CLASSES[task][sample.label]
     if name == "opacity":
-        generator = make_generator(seed, "phantom", "opacity", sample.patient)
+        generator = make_generator(seed, RANDOM_KEY, "opacity", sample.patient)
         return OPACITIES[int(generator.integers(len(OPACITIES)))]
     return cast("Pathology", name)
 
@@ -291,7 +292,7 @@ def make_cache_error(reason: str) -> DataError:
 
 
 @dataclass(frozen=True)
-class PhantomSeries:
+class SyntheticSeries:
     """One patient, scanned by one scanner.
 
     Attributes:
@@ -319,7 +320,7 @@ class PhantomSeries:
         )
 
 
-def _make_series(series: Sequence[PhantomSeries]) -> Iterator[PhantomSeries]:
+def _make_series(series: Sequence[SyntheticSeries]) -> Iterator[SyntheticSeries]:
     """Render, scan and write each series."""
     if not series:
         return
@@ -336,7 +337,7 @@ def _make_series(series: Sequence[PhantomSeries]) -> Iterator[PhantomSeries]:
         torch.set_num_threads(threads)
 
 
-def _write_series(series: PhantomSeries, rendered: RenderedSlices) -> None:
+def _write_series(series: SyntheticSeries, rendered: RenderedSlices) -> None:
     """Write a series to a temporary folder and rename it.
 
     So a series is never incomplete, even if two processes write it at the same time.
@@ -356,7 +357,7 @@ def _write_series(series: PhantomSeries, rendered: RenderedSlices) -> None:
         raise make_cache_error(failure)
 
 
-def _write_series_files(folder: Path, series: PhantomSeries, rendered: RenderedSlices) -> None:
+def _write_series_files(folder: Path, series: SyntheticSeries, rendered: RenderedSlices) -> None:
     """Simulate the scan, and write the DICOM files, the anatomy and the request to `folder`."""
     from p2pftl.synthetic.acquisition import simulate_acquisition
     from p2pftl.synthetic.dicom_write import DicomStudy, write_slice

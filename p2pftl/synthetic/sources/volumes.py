@@ -28,6 +28,7 @@ from p2pftl.errors import DataError, suggest_name
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.synthetic.anatomy.outlines import STRUCTURES, Structure
 from p2pftl.synthetic.sources.case_rendering import render_cases, serve_cases
+from p2pftl.synthetic.sources.names import RANDOM_KEY, UNRENDERED
 from p2pftl.synthetic.sources.thorax import (
     COMMON_TEST,
     assign_scanners,
@@ -96,7 +97,7 @@ class SyntheticVolumes(DataSource):
         problem = f"twins that have contoured a structure: {', '.join(partial)}"
         notes = (str(Finding(codes.PARTIAL_CONTOURS, problem)),) if partial else ()
         samples = tuple(
-            Sample(f"phantom:{patient}", 0, 0, f"p{patient:04d}")
+            Sample(f"{UNRENDERED}{patient}", 0, 0, f"p{patient:04d}")
             for patient in range(self.patients)
         )
         return Catalogue(samples, STRUCTURES, synthetic=True, unit="HU", notes=notes)
@@ -142,7 +143,7 @@ class SyntheticVolumes(DataSource):
         volumes, masks = [], []
         for row, sample in enumerate(samples):
             where = f"phantom cache: volume {row + 1} of the {len(samples)} asked for"
-            if sample.file.startswith("phantom:"):
+            if sample.file.startswith(UNRENDERED):
                 raise DataError(
                     codes.DATA_NOT_FOUND,
                     "does not exist yet",
@@ -179,7 +180,7 @@ class SyntheticVolumes(DataSource):
             return {name: self.contours.get(name, STRUCTURES) for name in twins}
         total = len(STRUCTURES)
         count = max(round(self.contoured * total), -(-total // len(twins)))
-        generator = make_generator(seed, "phantom", "contours")
+        generator = make_generator(seed, RANDOM_KEY, "contours")
         order = [STRUCTURES[i] for i in generator.permutation(total)]
         return {
             twins[i]: [order[(place * count + k) % total] for k in range(count)]
@@ -188,7 +189,7 @@ class SyntheticVolumes(DataSource):
 
     def _build_case(self, sample: Sample, scanner: Scanner, seed: int) -> VolumeCase:
         return VolumeCase(
-            seed=derive_seed(seed, "phantom", "patient", sample.patient),
+            seed=derive_seed(seed, RANDOM_KEY, "patient", sample.patient),
             lesions=self.lesions,
             slices=self.slices,
             size=self.size,

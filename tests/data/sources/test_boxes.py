@@ -38,7 +38,7 @@ def test_parts_that_touch_at_a_corner_are_one_and_small_ones_are_left_out() -> N
     assert project_boxes(find_bounding_slices(volume, 1)).tolist() == [[2, 1, 4, 3]]
 
 
-def test_each_box_is_the_tight_frame_of_a_lesion() -> None:
+def test_each_box_is_the_tight_bound_of_a_lesion() -> None:
     case = SMALL.build_case(ILL, Scanner(), seed=3)
     done, patient = render_case(case), SyntheticPatient(case.seed, "nodule", 64)
     for level, boxes in zip(patient.choose_levels(2), done.boxes, strict=True):

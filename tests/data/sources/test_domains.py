@@ -153,7 +153,7 @@ def test_hounsfield_units_are_seen_through_the_window_and_brought_to_size() -> N
     assert set(found[0, 8:].ravel()) <= {127, 128}
 
 
-def test_phantoms_of_two_domains_are_other_patients() -> None:
+def test_synthetic_patients_of_two_domains_are_other_patients() -> None:
     both = Domains(
         {
             "a": Domain(SyntheticCT(patients=8, slices=1)),

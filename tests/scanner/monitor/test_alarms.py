@@ -1,4 +1,4 @@
-"""Alarms of watched scanners: raised when they should be, heard once, and never in the way."""
+"""Alarms of watched scanners: raised when they should be, received once, and never in the way."""
 
 from __future__ import annotations
 
@@ -187,14 +187,16 @@ def test_a_warning_is_cleared_by_its_own_protocol_only(tmp_path: Path) -> None:
 
 
 def test_command_file_and_webhook_get_the_same_alarm_once_across_restarts(tmp_path: Path) -> None:
-    log, file, heard = make_log(0, 8), tmp_path / "alarms.jsonl", tmp_path / "heard"
-    command = f'(cat; echo "$P2PFTL_ALARM_SCANNER $P2PFTL_ALARM_KIND") >> {shlex.quote(str(heard))}'
+    log, file, received = make_log(0, 8), tmp_path / "alarms.jsonl", tmp_path / "received"
+    command = (
+        f'(cat; echo "$P2PFTL_ALARM_SCANNER $P2PFTL_ALARM_KIND") >> {shlex.quote(str(received))}'
+    )
     with serve_webhook(200) as (address, posts):
         (line,) = dispatch(tmp_path, log, command=command, file=file)
         for _ in range(2):  # the webhook is new, and gets what is open
             (again,) = dispatch(tmp_path, log, command=command, file=file, webhook=address)
     assert again == line.replace("QUARANTINED", "still quarantined")
-    assert heard.read_text() == file.read_text() + "ge-1 quarantined\n"
+    assert received.read_text() == file.read_text() + "ge-1 quarantined\n"
     assert posts == [json.loads(file.read_text())]
     assert (posts[0]["text"], posts[0]["since"]) == (line, "2024-02-02 00:00")
     assert SECRET not in (tmp_path / ALARMS_FILE).read_text()
@@ -212,11 +214,11 @@ def test_a_webhook_that_refuses_is_said_without_its_address(tmp_path: Path, stat
 
 def test_an_alarm_that_was_not_delivered_is_sent_at_the_next_start(tmp_path: Path) -> None:
     folder = tmp_path / "later"
-    command = f"cat >> {shlex.quote(str(folder / 'heard'))} || exit 7"
+    command = f"cat >> {shlex.quote(str(folder / 'received'))} || exit 7"
     assert "--on-alarm failed: exit code 7" in dispatch(tmp_path, make_log(8), command=command)[-1]
     folder.mkdir()
     dispatch(tmp_path, make_log(8), command=command)
-    assert read_kinds(folder / "heard") == ["quarantined"]
+    assert read_kinds(folder / "received") == ["quarantined"]
 
 
 def test_receivers_that_hang_are_ended_and_waited_for_once(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.rng import make_generator
 from p2pftl.scanner.monitor import ingest
 from p2pftl.scanner.monitor.ingest import DicomIngest
-from p2pftl.scanner.monitor.ingest_store import LEDGER_FILE
+from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 from p2pftl.scanner.state.log import append_log_entries, load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 from tests.data.ct_file import SECRET, text
@@ -390,7 +390,7 @@ def test_two_processes_cannot_keep_the_same_twins(tmp_path: Path) -> None:
 
 
 def test_a_damaged_memory_is_one_clear_error(tmp_path: Path) -> None:
-    (tmp_path / LEDGER_FILE).write_bytes(b"SQLite format 3\0" + bytes(range(256)) * 40)
+    (tmp_path / STORE_FILE).write_bytes(b"SQLite format 3\0" + bytes(range(256)) * 40)
     with pytest.raises(CheckpointError, match="E502"):
         DicomIngest(tmp_path)
     (tmp_path / "file").write_text("")
@@ -401,7 +401,7 @@ def test_a_damaged_memory_is_one_clear_error(tmp_path: Path) -> None:
 def test_the_memory_is_its_owners_alone(tmp_path: Path) -> None:
     take(tmp_path / "out", a_series(tmp_path / "a"))
     assert (tmp_path / "out").stat().st_mode & 0o077 == 0
-    assert (tmp_path / "out" / LEDGER_FILE).stat().st_mode & 0o077 == 0
+    assert (tmp_path / "out" / STORE_FILE).stat().st_mode & 0o077 == 0
 
 
 def test_the_dose_of_a_header_shows_in_the_state(tmp_path: Path) -> None:

@@ -368,7 +368,7 @@ def test_the_log_says_that_a_late_phantom_would_have_failed(tmp_path: Path) -> N
     assert "a phantom that came late fails: water +" in log
 
 
-def test_a_ledger_from_before_exams_and_protocol_charts_met_is_refused(tmp_path: Path) -> None:
+def test_a_store_from_before_exams_and_protocol_charts_met_is_refused(tmp_path: Path) -> None:
     with DicomIngest(tmp_path) as intake:
         intake.commit()
     with closing(sqlite3.connect(tmp_path / "sync.sqlite")) as db, db:

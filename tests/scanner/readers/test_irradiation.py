@@ -53,7 +53,7 @@ def test_a_beam_on_with_a_missing_value_is_counted_and_never_zero(tmp_path: Path
             intake.ingest_file(path, "a file", NOW)
         intake.finish_series(NOW)
         intake.commit()
-        assert intake.ledger.outcome_counts() == {"image": 5, "no load": 1}
+        assert intake.store.outcome_counts() == {"image": 5, "no load": 1}
         assert intake.logs["siemens-1"].state.get_record("tube.scan_s").recorded_value is None
 
 
@@ -126,7 +126,7 @@ def test_a_report_that_comes_after_the_estimate_was_told_replaces_it(
         intake.ingest_file(save(report([event()]), tmp_path), "a file", NOW)
         intake.finish_series(NOW)
         intake.commit()
-        assert intake.ledger.outcome_counts()["late"] == 1
+        assert intake.store.outcome_counts()["late"] == 1
         assert intake.logs["siemens-1"].state.get("tube.exposures") == 1
         assert intake.logs["siemens-1"].state.get("tube.mAs") == 210 * 4
 

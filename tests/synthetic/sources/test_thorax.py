@@ -158,7 +158,7 @@ def test_a_lost_series_comes_back_byte_for_byte_and_progress_is_told(tmp_path):
 def test_two_runs_at_once_make_one_good_cache(tmp_path):
     code = (
         "import sys\nfrom tests.synthetic.sources.test_thorax import *\n"
-        "source = Phantom(patients=4, slices=1, cache=sys.argv[1])\n"
+        "source = SyntheticCT(patients=4, slices=1, cache=sys.argv[1])\n"
         "print(source.read(prepared(source)['ct-01'].test).pixels.sum())"
     )
     command, home = [sys.executable, "-c", code, str(tmp_path)], Path(__file__).parents[3]
@@ -171,7 +171,7 @@ def test_two_runs_at_once_make_one_good_cache(tmp_path):
     assert len(list((tmp_path / "phantom").iterdir())) == 4
 
 
-def test_the_general_dicom_source_reads_the_phantom_too(source, shards):
+def test_the_general_dicom_source_reads_synthetic_ct_too(source, shards):
     general = Dicom(path=source.cache, label="kernel", size=128)
     catalogue = general.list_samples({}, 1)
     assert len(catalogue.samples) == 12
