@@ -1,4 +1,4 @@
-"""Zip files as folders: a member has the path `studies/a.zip/series 1/1.dcm`.
+"""Read zip files as folders: a member has the path `studies/a.zip/series 1/1.dcm`.
 
 Nothing is unpacked to the disk, where it would be a second copy of patients' images.
 """

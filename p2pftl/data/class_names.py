@@ -1,4 +1,4 @@
-"""Names of classes as several sites spell them, and their numbers."""
+"""Unify the spellings of class names across sites, and number the classes."""
 
 from __future__ import annotations
 

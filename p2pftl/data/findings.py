@@ -1,4 +1,4 @@
-"""What a reader left out, changed or guessed, counted by reason. No finding quotes a header."""
+"""Count by reason what a reader skipped, changed or guessed, without quoting headers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SET_ASIDE = "only CT slices of patients are read, not "
 
 
 class Reason(NamedTuple):
-    """What happened to an image, and why.
+    """Reason why an image was skipped or changed.
 
     Attributes:
         code: error code, "E3xx"
@@ -63,7 +63,7 @@ class Survey:
 
 
 class NotASliceError(DataError):
-    """A sound file that is no CT slice of a patient. Readers of folders set it aside."""
+    """A valid file that is not a patient's CT slice. Folder readers skip it."""
 
 
 def make_not_a_slice_error(kind: str, where: str) -> NotASliceError:

@@ -1,4 +1,4 @@
-"""How a slice is turned into patient order and fitted into a square, and its boxes with it."""
+"""Reorient a slice and its boxes to patient order, and fit them into a square."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Splits of the patients among the twins: by class, by amount or by scanner.
+"""Partition patients among the twins: IID, label skew, quantity skew, by scanner or site.
 
 A patient is what the data source says cannot be divided (Sample.patient). Splits only move whole
 patients, so images of one patient are never in two twins, or in both training and test set.
@@ -27,7 +27,7 @@ MIN_TRAINING_IMAGES = 2
 
 @dataclass(frozen=True)
 class Iid(PatientSplit):
-    """The same number of patients and the same mix of classes for every twin (+-1 patient)."""
+    """IID partition: the same number of patients (+-1) and mix of classes for every twin."""
 
     def assign_patients(
         self, patients: Patients, twins: Sequence[str], classes: int, seed: int
@@ -50,7 +50,7 @@ class Iid(PatientSplit):
 
 @dataclass(frozen=True)
 class Dirichlet(PatientSplit):
-    """Label skew: the twins' shares of each class are drawn from Dirichlet(alpha).
+    """Non-IID label skew: the twins' shares of each class are drawn from Dirichlet(alpha).
 
     Hsu, Qi, Brown 2019 (arXiv:1909.06335); shares per class, over the twins, as in Li et al. 2022
     (arXiv:2102.02079).
@@ -193,7 +193,7 @@ class ScannerSplit(Protocol):
 
 @dataclass(frozen=True)
 class ByScanner(PatientSplit):
-    """Real feature skew: every twin has the patients of its own scanner.
+    """Feature skew: every twin has the patients of its own scanner.
 
     A patient with images from several groups belongs to the group with most of them (at a tie, to
     the rarer group). The other images are left out, so that a twin sees its own scanner only.
@@ -305,7 +305,7 @@ class ByScanner(PatientSplit):
 
 @dataclass(frozen=True)
 class BySite(ByScanner):
-    """Every twin has the patients of its own site.
+    """Natural partition: every twin has the patients of its own site.
 
     Attributes:
         twins: twin -> first characters of its sites' names. Default: sites and twins are matched in

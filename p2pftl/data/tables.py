@@ -1,4 +1,4 @@
-"""Reader for CSV tables, also as spreadsheets save them outside English-speaking countries."""
+"""Reader for CSV tables, with any common delimiter, encoding and decimal sign."""
 
 from __future__ import annotations
 

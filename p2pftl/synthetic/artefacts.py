@@ -1,4 +1,4 @@
-"""Image artefacts of a faulty scanner: rings, cupping, gain and offset (SCANNER_TWIN.md section 3).
+"""Image artefacts of a faulty scanner: rings, cupping, gain and offset.
 
     image = (blurred + noise + ring + cupping + 1000) (1 + gain) - 1000 + offset
 

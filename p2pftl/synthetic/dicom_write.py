@@ -57,7 +57,7 @@ class VendorProfile:
     effective_exposure: bool = False
 
 
-# SCANNER_TWIN.md: kernel names, filters and distances in section 11, units in section 2
+# kernel names, filters, distances and units as each vendor writes them
 VENDOR_PROFILES = {
     "SIEMENS": VendorProfile(
         "SIEMENS",

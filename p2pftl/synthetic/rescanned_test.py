@@ -14,7 +14,7 @@ from p2pftl.synthetic.study_stream import AcquiredStudy, reacquire_patient, sele
 
 
 class RescannedTest:
-    """Scans the test patients anew whenever the settings of the scanner change.
+    """Rescan the test patients whenever the settings of the scanner change.
 
     Args:
         name: name of the twin

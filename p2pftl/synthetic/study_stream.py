@@ -468,7 +468,7 @@ def reacquire_patient(
         raise DataError(
             codes.NEEDS_HU_AND_SPACING,
             "studies acquired during the run need a known pixel spacing",
-            fix="use phantom data, or DICOM files with PixelSpacing",
+            fix="use synthetic CT, or DICOM files with PixelSpacing",
         )
     images = torch.from_numpy(stored.pixels.astype(np.float64))
     if factor < 1:

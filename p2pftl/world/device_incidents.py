@@ -2,7 +2,7 @@
 
 Times are virtual seconds (`at`, `until`) or device days after the start of the run (`day`,
 `until_day`); `to_seconds` converts days. The only effect of these incidents is a `DeviceFault`; the
-simulated device behind the twin acts on it (SCANNER_TWIN.md section 10).
+simulated device behind the twin acts on it.
 """
 
 from __future__ import annotations

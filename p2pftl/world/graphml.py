@@ -1,4 +1,4 @@
-"""Reads a topology from a GraphML file; every error names the line."""
+"""Read a topology from a GraphML file; every error names the line."""
 
 from __future__ import annotations
 

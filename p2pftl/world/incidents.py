@@ -1,4 +1,4 @@
-"""Incidents that a scenario can script, and the effects that they consist of.
+"""Scripted incidents (outages, partitions, stragglers, churn) and their effects.
 
 An incident of your own is a frozen dataclass with the methods of `Incident`; the world only looks
 at its effects. Incidents of scanners are in device_incidents.py. Times are virtual seconds; `until:
@@ -108,7 +108,7 @@ Effect = ParticipantDown | LinkDown | NetworkSplit | LinkSlowdown | ComputeSlowd
 
 
 class Incident(Protocol):
-    """Something scripted that happens during a run."""
+    """Interface of scripted incidents that happen during a run."""
 
     kind: ClassVar[str]
 
@@ -159,7 +159,7 @@ class Outage:
 
 @dataclass(frozen=True)
 class Absences:
-    """Twins are switched off at random, the same share of them at any time.
+    """Random dropout: the same share of the twins is switched off at any time.
 
     `draw_outages` says who and when; by itself the incident has no effect.
 
@@ -335,7 +335,7 @@ class CutLink:
 
 @dataclass(frozen=True)
 class SlowScanner:
-    """A twin computes more slowly.
+    """Straggler: a twin computes more slowly.
 
     Attributes:
         twin: name of the twin
@@ -393,7 +393,7 @@ class Join:
 
 @dataclass(frozen=True)
 class Leave:
-    """A twin leaves the run for good.
+    """A twin leaves the run permanently.
 
     Attributes:
         twin: name of the twin

@@ -1,4 +1,4 @@
-"""Checks a scenario's incidents against its twins and against each other."""
+"""Check a scenario's incidents against its twins and against each other."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The topologies that a scenario can ask for by name.
+"""Built-in network topologies.
 
 Each is a frozen dataclass; its fields are the YAML keys.
 """
@@ -31,7 +31,7 @@ from p2pftl.world.topology import (
 )
 
 MAX_DRAWS = 100
-"""Number of draws of a random graph before it is given up as disconnected."""
+"""Number of draws of a random graph before it is rejected as disconnected."""
 
 Twins = Annotated[int, Ge(1)] | None
 Names = tuple[str, ...]
@@ -220,7 +220,7 @@ class Regular:
 
 @dataclass(frozen=True)
 class SmallWorld:
-    """A ring with links to the nearest neighbours, some of them rewired at random.
+    """Watts-Strogatz graph: a ring with links to the nearest neighbours, some rewired at random.
 
     See Watts and Strogatz 1998.
 
@@ -253,7 +253,7 @@ class SmallWorld:
 
 @dataclass(frozen=True)
 class ErdosRenyi:
-    """A random graph in which each link exists with the same probability.
+    """Erdős-Rényi graph: each link exists with the same probability.
 
     It is drawn again until it is connected.
 
@@ -286,7 +286,7 @@ class ErdosRenyi:
 
 @dataclass(frozen=True)
 class ScaleFree:
-    """A random graph with hubs: new twins prefer to link with twins that have many links.
+    """Barabási-Albert graph: new twins prefer to link with twins that have many links.
 
     See Barabasi and Albert 1999.
 

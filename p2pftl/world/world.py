@@ -1,4 +1,4 @@
-"""The simulated world between the participants: delays and losses of messages, and downtimes."""
+"""Network simulation: message delays, message loss and downtimes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _LOSS_PRIORITY = ("left", "receiver crashed", "receiver down")
 
 @dataclass(frozen=True)
 class Transmission:
-    """Fate of one message.
+    """Outcome of sending one message.
 
     Attributes:
         arrives: virtual time of arrival; None if it is lost

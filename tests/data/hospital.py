@@ -1,4 +1,4 @@
-"""Files as hospitals export them, written by pydicom: nobody's data."""
+"""Synthetic PACS exports, written with pydicom."""
 
 from __future__ import annotations
 

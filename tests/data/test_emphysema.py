@@ -1,4 +1,4 @@
-"""The emphysema index: on drawn slices, on phantoms, and on real pairs of kernels."""
+"""The emphysema index on drawn slices, synthetic CT and real pairs of kernels."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Images that have several numbers instead of a class: from tables, and of the phantom."""
+"""Multi-label and regression targets, from tables and from synthetic CT."""
 
 from __future__ import annotations
 

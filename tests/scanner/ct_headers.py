@@ -1,4 +1,4 @@
-"""CT files with the wider header of a scanner, and dose reports, for the tests of sync.
+"""CT files with full scanner headers, and dose reports, for the ingest tests.
 
 Every text holds a canary.
 """

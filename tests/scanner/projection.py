@@ -1,5 +1,4 @@
-"""A scanner in the projection domain, slow and straightforward: the oracle of the image-domain
-model.
+"""Slow projection-domain CT simulator, the reference for the image-domain model.
 
 Parallel beam over half a turn, ramp filter times the kernel, linear interpolation in the
 backprojection. The variance of every pixel follows exactly from the variance of the rays, so that

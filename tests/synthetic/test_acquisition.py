@@ -1,4 +1,4 @@
-"""The scanner model against its published validation (SCANNER_TWIN.md sections 3 and 5)."""
+"""Compare the acquisition model with its reference values."""
 
 import math
 

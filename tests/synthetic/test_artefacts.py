@@ -1,4 +1,4 @@
-"""What faults of the hardware do to images, and where the model says that it does not hold."""
+"""Image artefacts of hardware faults, and the limits of the model."""
 
 import math
 

@@ -1,6 +1,4 @@
-"""Studies that come during a run: who, when, what the scanner of the day made of them, and what is
-learnt from.
-"""
+"""Studies that arrive during a run: schedule, acquisition and use in training."""
 
 from __future__ import annotations
 

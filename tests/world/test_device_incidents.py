@@ -1,6 +1,4 @@
-"""Incidents of scanners: one sentence each, in seconds or in device days, and the device knows
-every one of them.
-"""
+"""Scanner incidents: descriptions, time units and support by the simulator."""
 
 from __future__ import annotations
 

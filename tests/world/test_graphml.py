@@ -1,4 +1,4 @@
-"""Drawn networks: what they say is used, what is wrong is refused with its line."""
+"""GraphML topologies: attributes are used, and errors name their line."""
 
 from __future__ import annotations
 

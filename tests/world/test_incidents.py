@@ -1,4 +1,4 @@
-"""Incidents say what they do in a sentence, and contradictions are refused before anything runs."""
+"""Incidents: descriptions, and rejection of contradictory ones."""
 
 from __future__ import annotations
 

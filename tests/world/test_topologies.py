@@ -1,4 +1,4 @@
-"""Every graph a scenario can name is what its name promises."""
+"""Graph properties of every built-in topology."""
 
 from __future__ import annotations
 

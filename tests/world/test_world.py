@@ -1,4 +1,4 @@
-"""The world answers the same question the same way, and nothing outruns it."""
+"""The network simulation is deterministic and respects its minimum delays."""
 
 from __future__ import annotations
 

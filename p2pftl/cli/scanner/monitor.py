@@ -1,4 +1,4 @@
-"""What `p2pftl twin watch` and `receive` tell the staff: alarms, and the pages of the scanners."""
+"""Alarms and page updates of `p2pftl twin watch` and `receive`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ AlarmTimeout = Annotated[
 
 
 class Monitor:
-    """Raises the alarms of the twins in `out`, and keeps their pages up to date.
+    """Raise the alarms of the twins in `out`, and keep their pages up to date.
 
     `once` says that there is one update only. For the other arguments see `create_alarm_channels`.
 

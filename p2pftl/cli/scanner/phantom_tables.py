@@ -1,4 +1,4 @@
-"""Print the tables of `p2pftl twin qa`, and the entries of a file of limits that went unused."""
+"""Print the tables of `p2pftl twin qa`, and the unused entries of a limits file."""
 
 from __future__ import annotations
 

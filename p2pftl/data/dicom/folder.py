@@ -1,4 +1,4 @@
-"""The usable CT slices in a folder of DICOM files as a hospital exports it.
+"""List the usable CT slices in a PACS export.
 
 Each step returns the slices that go on, and notes why the others do not.
 """
@@ -70,7 +70,7 @@ class ListedSlice:
 
 @dataclass
 class FolderReader:
-    """Reads a folder step by step, and keeps why files and slices were left out.
+    """Read a DICOM folder step by step, recording why files and slices are skipped.
 
     Attributes:
         broken: "refuse" raises the error of a bad file, "skip" counts it

@@ -1,4 +1,4 @@
-"""The frames of an enhanced multi-frame image as if each had a header of its own.
+"""Flatten the functional groups of an enhanced multi-frame image into per-frame headers.
 
 See PS3.3 C.7.6.16: an element stands in the frame's own functional groups, in the shared ones, or
 in the data set itself.

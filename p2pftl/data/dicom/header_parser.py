@@ -1,7 +1,7 @@
 """Parser and checks for the elements in the header of one CT slice.
 
 The values are parsed here from raw bytes, because pydicom's own conversions put header text into
-exceptions and warnings (TRUST.md §7).
+exceptions and warnings.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ TAGS = {
 
 @dataclass(frozen=True)
 class PixelElement:
-    """Where a file has its pixels.
+    """Location of the pixel data in a file.
 
     Attributes:
         syntax: transfer syntax UID

@@ -1,4 +1,4 @@
-"""The choice among the DICOM series of a study (key `series` of a data source)."""
+"""Select among the DICOM series of a study (key `series` of a data source)."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _PHASE_WORDS: dict[Phase, str] = {
 
 @dataclass(frozen=True)
 class SeriesChoice:
-    """Which DICOM series are used. A series must meet all conditions that are given.
+    """Filter for DICOM series. A series must meet all conditions that are given.
 
     Attributes:
         kernel: group (soft, standard, lung, bone) or name (B40f) of the kernel, or a list of them

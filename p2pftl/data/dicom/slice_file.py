@@ -93,7 +93,7 @@ def read_header(path: Path, where: str = "") -> SliceHeader:
     """Read and check the header of a file with one slice, without its pixels.
 
     Raises:
-        DataError: E301, E307, E308, E310..E326 (TRUST.md §8 D)
+        DataError: E301, E307, E308, E310..E326
     """
     with open_dicom_file(path, where) as file:
         return parse_header(file, where)[0]

@@ -1,4 +1,4 @@
-"""Which slice a Pascal VOC file belongs to: `UID.xml`, or `UID_FRAME.xml` for one frame of many."""
+"""Match Pascal VOC files to slices: `UID.xml`, or `UID_FRAME.xml` for one frame of many."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A different data source, label set and test set for every twin (data source `domains`)."""
+"""Give every twin its own data source, label set and test set (data source `domains`)."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Domain:
 
 @dataclass(frozen=True)
 class Domains(DataSource):
-    """Every twin has a domain: a data source, a label set and a test set of its own.
+    """Domain shift: every twin has its own data source, label set and test set.
 
     All images become grey; HU are scaled by the window of their source.
 

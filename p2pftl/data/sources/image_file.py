@@ -52,7 +52,7 @@ _COLOURED = Reason(codes.IMAGE_CONVERTED, "have colours, which become grey")
 
 @dataclass(frozen=True)
 class ImageFacts:
-    """What is known of an image after its pixels were read once.
+    """Properties of an image, cached after its first read.
 
     Attributes:
         fingerprint: what it shares with its copies only

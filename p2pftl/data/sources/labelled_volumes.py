@@ -59,7 +59,7 @@ class _ListedVolume:
 
 @dataclass(frozen=True)
 class LabelledVolumes(DataSource):
-    """CT volumes that have a class or values as a whole, in NIfTI or DICOM files.
+    """CT volumes in NIfTI or DICOM files with one class or set of values per volume.
 
     All are brought to one orientation and spacing. The network sees a box of `slices` x `size` x
     `size` voxels around the middle of the patient: what lies outside is cut off.

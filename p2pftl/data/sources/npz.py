@@ -36,7 +36,7 @@ _LUMA = np.array([299, 587, 114], np.float32) / 1000  # ITU-R 601-2, as Pillow's
 
 @dataclass(frozen=True)
 class Npz(DataSource):
-    """An archive with the arrays train_images and train_labels, and optional val_ and test_ arrays.
+    """MedMNIST-style .npz archive: train_images, train_labels, optional val_ and test_ arrays.
 
     Images are uint8 [N, H, W] or [N, H, W, 1 or 3]; labels are integers [N] or [N, 1]. The test
     part is the test set, the val part the validation set. The archive has no patient names, so

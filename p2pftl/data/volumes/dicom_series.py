@@ -74,7 +74,7 @@ class Series:
 
 @dataclass(frozen=True)
 class FileKind:
-    """What a file is.
+    """Format and series of a file.
 
     Attributes:
         name: "NIfTI", or the modality of a DICOM file, or "" for any other file

@@ -1,4 +1,4 @@
-"""The volumes among a patient's files, and notes on all that is left out or changed."""
+"""Find the volumes among a patient's files, and note what is skipped or changed."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ _COPY = Reason(
 
 @dataclass(frozen=True)
 class VolumeFiles:
-    """Where one volume is.
+    """Location of one volume.
 
     Attributes:
         where: description of it, for error messages
@@ -80,7 +80,7 @@ class VolumeFiles:
 
 @dataclass
 class VolumeFinder(FolderReader):
-    """Finds the volumes of one data set, and keeps count of what it has seen.
+    """Find the volumes of one data set, counting skipped files and slices.
 
     Attributes:
         choice: which DICOM series are wanted

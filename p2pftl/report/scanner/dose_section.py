@@ -1,4 +1,4 @@
-"""The section on dose of a scanner's page: a table of the protocols, and the trend of each."""
+"""Dose section of a scanner's page: a table of the protocols, and the trend of each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages of a folder of twins: an overview, and for each scanner the sections of its life.
+"""Render the pages of a folder of twins: an overview, and one page per scanner.
 
 The charts are those of a twin's page in the report of a run (`pages`).
 """

@@ -1,4 +1,4 @@
-"""Write the pages and CSV tables of a folder of twins, once or again and again during a watch.
+"""Write the pages and CSV tables of a folder of twins, once or periodically during a watch.
 
 They are plain files that need no server. A browser loads them again by itself, and says so when
 nobody has written them for too long: an old page without alarms must not look like good news.
@@ -105,7 +105,7 @@ def _wrap_page(title: str, body: str, old_after: float | None) -> str:
 
 
 class PageUpdater:
-    """Keeps the pages of a watch up to date. What fails is said once, and never ends the watch.
+    """Update the pages of a watch. A failure is reported once and never ends the watch.
 
     Args:
         folder: folder to write to

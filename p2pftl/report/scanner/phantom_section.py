@@ -1,4 +1,4 @@
-"""The sections on phantoms of a scanner's page: for each protocol its charts and last values."""
+"""Phantom sections of a scanner's page: control charts and latest values per protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the pages and tables of a folder of twins know of one scanner, all read from its log."""
+"""Read the data for one scanner's page and tables from its log."""
 
 from __future__ import annotations
 

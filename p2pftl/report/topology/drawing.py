@@ -1,4 +1,4 @@
-"""Draws a topology: as text for the terminal, as SVG and as PNG."""
+"""Draw a topology as terminal text, SVG or PNG."""
 
 from __future__ import annotations
 

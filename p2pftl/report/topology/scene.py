@@ -1,4 +1,4 @@
-"""The picture of a topology as lines, boxes and texts, independent of the output format."""
+"""Scene graph of a topology (lines, boxes, texts), independent of the output format."""
 
 from __future__ import annotations
 
@@ -367,7 +367,7 @@ def _draw_legend(style: _LinkStyle, topology: Topology) -> list[Shape]:
         worst = max(link.loss for link in style.links.values())
         marks += [
             Line([(x, y), (x + 34, y)], TEXT_COLOUR, 2, dashed=True),
-            Label(x + 44, y, f"loses frames, up to {100 * worst:g} %", 12, MUTED_COLOUR, "start"),
+            Label(x + 44, y, f"loses messages, up to {100 * worst:g} %", 12, MUTED_COLOUR, "start"),
         ]
     if topology.directed:
         marks += [

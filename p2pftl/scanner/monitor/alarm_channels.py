@@ -1,4 +1,4 @@
-"""Ways to hand an alarm on: a shell command, a file of JSON lines, a webhook."""
+"""Alarm channels: a shell command, a JSON Lines file or a webhook."""
 
 from __future__ import annotations
 

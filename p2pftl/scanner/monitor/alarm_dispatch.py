@@ -1,4 +1,4 @@
-"""Print the alarms of watched scanners and hand them on, each once.
+"""Print the alarms of watched scanners and dispatch each once.
 
     with AlarmDispatcher(out, channels, say) as dispatcher:
         dispatcher.update(logs)  # after each poll; never waits for a channel
@@ -27,7 +27,7 @@ FIRST_RETRY_S, LAST_RETRY_S = 10.0, 3600.0  # the pause doubles from one to the 
 
 
 class AlarmDispatcher:
-    """Says new alarms, and gives them to each channel in a thread of its own.
+    """Print new alarms and send them to each channel in its own thread.
 
     Args:
         out: folder of the twins

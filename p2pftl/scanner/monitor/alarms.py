@@ -1,4 +1,4 @@
-"""Alarms of a watched scanner: what its staff must know now, read from its log.
+"""Derive the alarms of a watched scanner from its log.
 
 An alarm is a condition that holds, not an entry of the log. So a folder with two years of phantoms
 raises the alarms that are still open, and not all that there ever were.
@@ -22,7 +22,7 @@ LATE_FAILURE = "late_failure"  # kind of a fact `happened`, with params {protoco
 
 @dataclass(frozen=True)
 class Alarm:
-    """A condition of a scanner; of kind "ok" when there is nothing wrong in its topic.
+    """Alarm state of a scanner for one topic; of kind "ok" if nothing is wrong.
 
     Attributes:
         scanner: name of the twin

@@ -1,4 +1,4 @@
-"""Work out the dose and the tube load of one exam from its dose reports and images.
+"""Compute the dose and tube load of one exam from its dose reports and images.
 
 The result depends on which files are there, never on their order or on the key of the hashes.
 """
@@ -24,7 +24,7 @@ TOTAL_TOLERANCE = 0.02  # scanners round the total, some to whole mGy cm
 
 @dataclass(frozen=True)
 class Exam:
-    """What is known about one exam.
+    """Dose and tube load of one exam.
 
     Attributes:
         dose: its dose

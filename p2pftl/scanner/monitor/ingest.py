@@ -1,4 +1,4 @@
-"""Ingest of DICOM files: read the images and dose reports of scanners into the logs of their twins.
+"""Ingest DICOM images and dose reports into the device logs of the scanners' twins.
 
     with DicomIngest(Path("twins")) as ingest:
         ingest.ingest_file(path, "file 1", now)  # an image or a dose report
@@ -75,7 +75,7 @@ class IngestResult:
 
 
 class DicomIngest:
-    """Ingest into the twins of one folder, which holds a log NAME.device.jsonl each and a store.
+    """DICOM ingest into a folder with one log NAME.device.jsonl per twin and a shared store.
 
     Args:
         out: folder of the twins, created if missing

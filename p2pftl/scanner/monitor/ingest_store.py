@@ -58,7 +58,7 @@ CREATE TABLE readings (id INTEGER PRIMARY KEY, name TEXT, study TEXT, arrived RE
 
 @dataclass
 class DeviceRecord:
-    """What the store stores about one device, besides its log.
+    """Stored state of one device, besides its log.
 
     Attributes:
         name: name of the twin
@@ -163,7 +163,7 @@ class PendingReading:
 
 
 class IngestStore:
-    """The store of one folder of device logs; changes are saved by `commit`.
+    """SQLite store of one folder of device logs; changes are saved by `commit`.
 
     Attributes:
         salt: key of the keyed hashes

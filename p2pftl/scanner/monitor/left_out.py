@@ -1,4 +1,4 @@
-"""Say in words which files and values an ingest left out, and what to do about them."""
+"""Format the files and values that an ingest skipped, with a fix for each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measure the images of a phantom one by one, and combine those of a study into scans to judge."""
+"""Measure phantom images, and combine those of a study into scans."""
 
 from __future__ import annotations
 

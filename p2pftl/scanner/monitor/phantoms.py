@@ -1,4 +1,4 @@
-"""Judge the phantoms among received images, one study at a time.
+"""Evaluate the QA phantoms among received images, study by study.
 
 Each image is measured on arrival. A study is judged when it is complete, by the median of each
 value over its images of one phantom and protocol. Images that cannot be judged are counted as

@@ -77,7 +77,7 @@ _REFUSALS = {
 
 
 class DicomReceiver:
-    """Receives objects and writes them into a folder, until `close`.
+    """DICOM storage SCP that writes received objects into a folder until `close`.
 
     Args:
         folder: folder to write to, created if missing

@@ -1,4 +1,4 @@
-"""Record a service that was done to a watched scanner, so that its twin waits for new phantoms."""
+"""Record maintenance of a watched scanner, so that its twin waits for new phantoms."""
 
 from __future__ import annotations
 

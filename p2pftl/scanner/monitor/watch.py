@@ -185,7 +185,7 @@ class _File:
 
 
 class FolderWatcher:
-    """Watches one folder and ingests its files.
+    """Watch one folder and ingest its files.
 
     Raises:
         DataError: E301, E307 if the folder cannot be read

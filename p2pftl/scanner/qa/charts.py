@@ -2,7 +2,7 @@
 
 The limits for a single day (5 HU, 20 % noise) detect a drift only after weeks, and a 20 % loss of
 tube output never; control charts detect both. Definitions: Montgomery, Introduction to Statistical
-Quality Control (tabular CUSUM; EWMA with its steady-state limits). See SCANNER_TWIN.md, section 5.
+Quality Control (tabular CUSUM; EWMA with its steady-state limits).
 """
 
 from __future__ import annotations

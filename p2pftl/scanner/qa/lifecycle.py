@@ -1,4 +1,4 @@
-"""Lifecycle of a device, from commissioning to retirement (SCANNER_TWIN.md, section 6).
+"""Lifecycle of a device, from commissioning to retirement.
 
     commissioning -> baseline -> active -> warn -> active
     active | warn | baseline -> quarantined -> maintenance -> verifying -> baseline or active

@@ -1,4 +1,4 @@
-"""Limits of a site for phantoms: for all scanners, for one scanner, and for one protocol."""
+"""Site-specific QA limits: for all scanners, for one scanner, or for one protocol."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HuRanges = Mapping[str, tuple[float, float]]
 
 @dataclass(frozen=True)
 class QaProtocol:
-    """What phantom scans must share to be compared; None for what the header does not say.
+    """Scan settings that comparable phantom scans share; None if the header lacks one.
 
     Attributes:
         kvp: tube voltage, kV
@@ -79,7 +79,7 @@ class LimitRule:
 
 @dataclass(frozen=True)
 class SitePolicy(QaPolicy):
-    """A policy with exceptions.
+    """QA policy with site-specific limits.
 
     Attributes:
         rules: the exceptions; of those that match, a later one wins, value by value

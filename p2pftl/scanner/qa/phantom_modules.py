@@ -1,4 +1,4 @@
-"""Tell water, CatPhan and ACR phantom apart in one image, and measure the inserts of their modules.
+"""Classify a phantom image as water, CatPhan or ACR, and measure its inserts.
 
 Geometry: CatPhan modules are discs of 150 mm in a housing of 200 mm; CTP404 has inserts of 12 mm at
 58.5 mm from the centre. ACR module 1 has rods of 25 mm at 63 mm. Inserts are named by the order of
@@ -22,7 +22,7 @@ WALL_HU = 30.0  # smallest contrast between a wall and the water
 
 @dataclass(frozen=True)
 class PhantomInterior:
-    """What is inside a phantom.
+    """Contents of a phantom image.
 
     Attributes:
         core_hu: median within half of its radius, HU

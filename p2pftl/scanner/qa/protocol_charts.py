@@ -1,4 +1,4 @@
-"""Judge the phantoms of a real scanner, with a chart, a baseline and limits for each protocol.
+"""Evaluate a real scanner's phantoms with a control chart, baseline and limits per protocol.
 
 Each judged scan is one `qa` fact with these fields:
 

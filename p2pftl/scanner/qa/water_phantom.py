@@ -1,6 +1,6 @@
 """The daily water phantom: simulate its scan, and measure simulated or real images of it.
 
-The measurement locates the phantom in the image by itself (SCANNER_TWIN.md, section 5).
+The measurement locates the phantom in the image by itself.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Read the header of any DICOM file that a scanner or a PACS exports, and tell what the file is.
+"""Read the header of any DICOM file from a scanner or PACS, and classify the file.
 
 A scanner's twin needs no pixels, so it takes images that `imaging.slice_file` must refuse for
 training: compressed without a decoder, not in HU, with burnt-in text. Values are taken from raw

@@ -1,7 +1,7 @@
-"""Clean header texts: keep known names of models, software, filters and modes, hash all others.
+"""De-identify header texts: keep known names of models, software and modes, hash all others.
 
 Free text can contain the name of a person or a hospital, so it must not reach a log, a state or a
-message (TRUST.md, section 7).
+message.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Read the configuration, dose and geometry of a scanner from the header of a CT image.
 
 A missing value is None, never zero; so is a value that no scanner can have, and its attribute is
-named in `odd_values`. The attributes are those of SCANNER_TWIN.md, section 2. Texts are only kept
-if `device.header_text` or `device.protocol_names` knows them.
+named in `odd_values`. Texts are only kept
+if `header_text` or `protocol_names` knows them.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class NumericAttribute:
     signed: bool = False
 
 
-# path in the device state -> attribute, from SCANNER_TWIN.md, section 2; the limits are far outside
+# path in the device state -> attribute; the limits are far outside
 # those of any scanner on the market
 NUMERIC_ATTRIBUTES = {
     "config.kvp": NumericAttribute("KVP", 0x00180060, "DS", 20, 200, "kV"),
@@ -218,7 +218,7 @@ class DeviceIdentity:
 
 @dataclass(frozen=True)
 class AcquisitionParameters:
-    """What the header of one CT image says about its scanner.
+    """Acquisition parameters from the header of one CT image.
 
     Attributes:
         device: identity of the scanner
@@ -380,7 +380,7 @@ def identify_device(
 
 
 def _derive_parameters(maker: Vendor, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Compute values by the conventions of the vendor (SCANNER_TWIN.md, section 2), else None."""
+    """Compute values by the conventions of the vendor, else None."""
     rotation, exposure_ms = values["config.rotation_s"], values["config.exposure_ms"]
     if rotation is None and exposure_ms and maker in _ROTATION_VENDORS and exposure_ms <= 3000:
         rotation = exposure_ms / 1000
@@ -417,7 +417,7 @@ def _detect_helical_scan(text: HeaderElements, values: Mapping[str, Any]) -> boo
 
 
 class HeaderElements:
-    """Reads numbers, texts and times of a header from raw bytes.
+    """Reader for the numbers, texts and times in the raw bytes of a header.
 
     Args:
         layers: data sets; an attribute is taken from the first one that has a value for it

@@ -1,7 +1,7 @@
 """Irradiation events (exposures), from dose reports or estimated from image headers.
 
 An image header does not say how long the beam was on. The estimate is a lower bound, since slices
-that were not sent and the run-up of a helix are unknown (SCANNER_TWIN.md, section 2).
+that were not sent and the run-up of a helix are unknown.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class IrradiationEvent:
 
 @dataclass(frozen=True)
 class SeriesSummary:
-    """What the headers of the images of one series say together. None: unknown.
+    """Summary of the image headers of one series. None: unknown.
 
     Attributes:
         series: keyed hash of the series UID

@@ -1,7 +1,7 @@
-"""Names of scan protocols that a physicist can read and that hold no patient data.
+"""De-identify scan protocol names with an allow list of words.
 
 A protocol's name is free text, and operators do type names and numbers of patients into it. So a
-word is kept only if it is in the list below, a number only with a unit (TRUST.md, section 7: lists
+word is kept only if it is in the list below, a number only with a unit (lists
 of what is forbidden always leak). A site can allow its own names by patterns.
 """
 

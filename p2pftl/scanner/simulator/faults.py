@@ -1,4 +1,4 @@
-"""Faults, services and protocol changes of a simulated scanner (SCANNER_TWIN.md, section 10)."""
+"""Faults, services and protocol changes of a simulated scanner."""
 
 from __future__ import annotations
 

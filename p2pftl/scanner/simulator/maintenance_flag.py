@@ -1,4 +1,4 @@
-"""Maintenance flag: asks the staff to check a scanner when the quality of its model falls.
+"""Maintenance flag: ask the staff to check a scanner when the quality of its model falls.
 
 - The flag is raised when the quality is too far below its best in two evaluations in a row. A
   phantom is then scanned on the same day.
@@ -53,7 +53,7 @@ class QualityNotice:
 
 @dataclass
 class MaintenanceFlag:
-    """Watches the evaluations of one model and raises the flag in the log of its device.
+    """Monitor the evaluations of one model and raise the flag in its device log.
 
     Attributes:
         metrics: metrics of the model; the first one that an evaluation has is used

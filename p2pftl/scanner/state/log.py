@@ -1,4 +1,4 @@
-"""Append-only log of a device: one line of JSON per entry, each chained to the last by its hash.
+"""Append-only, hash-chained device log with one line of JSON per entry.
 
     log = DeviceLog.create("ct-03", 0.0)
     log.record("observed", t, "header", {"values": {"config.kvp": 120.0}})

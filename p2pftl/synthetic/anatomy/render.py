@@ -1,4 +1,4 @@
-"""Rendering of phantom patients in parallel processes.
+"""Render synthetic patients in parallel processes.
 
 Each process runs this module, and imports numpy and scipy only. It reads requests (a line of JSON)
 and answers with images (a line of JSON, then float32 pixels). It always uses one thread, so that
@@ -156,7 +156,7 @@ def _make_renderer_error(renderer: subprocess.Popen[bytes]) -> UsageError:
     renderer.kill()
     return UsageError(
         codes.PROCESS_DIED,
-        f"a process that draws the phantom ended with {renderer.wait()}",
+        f"a process that renders synthetic CT ended with {renderer.wait()}",
         fix="free some memory and run again",
     )
 

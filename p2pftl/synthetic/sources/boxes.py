@@ -60,7 +60,7 @@ class SyntheticBoxes(DataSource):
     in a radiograph, get no box.
 
     Attributes:
-        task: classes to distinguish, as for `phantom`
+        task: classes to distinguish, as for `synthetic_ct`
         patients: number of patients of all twins together, including test patients
         slices: axial slices per patient, for `ct`
         size: side of the images in pixels
@@ -125,7 +125,7 @@ class SyntheticBoxes(DataSource):
         )
         boxes, kinds, sides = [], [], []
         for row, sample in enumerate(samples):
-            where = f"phantom cache: image {row + 1} of the {len(samples)} asked for"
+            where = f"synthetic CT cache: image {row + 1} of the {len(samples)} asked for"
             if sample.file.startswith(UNRENDERED):
                 raise DataError(
                     codes.DATA_NOT_FOUND,

@@ -1,4 +1,4 @@
-"""Rendering of phantom cases by separate processes, which write them to files.
+"""Render synthetic cases to files in separate processes.
 
 Each process has one thread, so that the same case always gives the same bytes.
 """
@@ -23,7 +23,7 @@ from p2pftl.synthetic.sources.thorax import SeriesKey, make_cache_error
 
 
 class Case(Protocol):
-    """Description of what a phantom case shows, a dataclass."""
+    """Interface of a dataclass that describes one synthetic case."""
 
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
@@ -78,7 +78,7 @@ def _render_missing_cases(module: str, missing: Mapping[Path, Case]) -> Iterator
             if not response:
                 raise UsageError(
                     codes.PROCESS_DIED,
-                    f"a process that draws the phantom ended with {renderer.wait()}",
+                    f"a process that renders synthetic CT ended with {renderer.wait()}",
                     fix="free some memory and run again",
                 )
             if failure := json.loads(response):

@@ -159,7 +159,7 @@ def _get_targets(names: Sequence[Target], volume: Sample, index: int) -> tuple[f
 
 @lru_cache(maxsize=2)  # the slices of a volume are read one after the other
 def _read_volume(file: str) -> tuple[Volume, StructureMask]:
-    return read_cached_volume(Path(file), "phantom cache: a volume")
+    return read_cached_volume(Path(file), "synthetic CT cache: a volume")
 
 
 @lru_cache(maxsize=2)

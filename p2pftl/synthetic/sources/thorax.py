@@ -137,7 +137,7 @@ class SyntheticCT(DataSource):
         pixels = np.empty((len(samples), self.size, self.size), np.int16)
         sides: list[float] = []
         for row, sample in enumerate(samples):
-            where = f"phantom cache: slice {row + 1} of the {len(samples)} asked for"
+            where = f"synthetic CT cache: slice {row + 1} of the {len(samples)} asked for"
             if sample.file.startswith(UNRENDERED):
                 raise DataError(
                     codes.DATA_NOT_FOUND,
@@ -285,7 +285,7 @@ def make_cache_error(reason: str) -> DataError:
     """Return the error for a cache folder that cannot be written."""
     return DataError(
         codes.PERMISSION_DENIED,
-        f"the phantom cache cannot be written ({reason})",
+        f"the synthetic CT cache cannot be written ({reason})",
         where="data.cache",
         fix="set data.cache or P2PFTL_CACHE",
     )
@@ -416,7 +416,7 @@ def _read_render_request(folder: Path) -> tuple[RenderRequest, float]:
     raise DataError(
         codes.DATA_NOT_FOUND,
         "the anatomy of a series is missing",
-        where="phantom cache",
+        where="synthetic CT cache",
         fix="delete the cache folder and run again",
     )
 
@@ -428,7 +428,7 @@ def _read_anatomy(path: Path, request: RenderRequest) -> npt.NDArray[np.int16]:
         raise DataError(
             codes.INVALID_IMAGE_SIZE,
             "the anatomy of a series is cut short",
-            where="phantom cache",
+            where="synthetic CT cache",
             fix="delete the cache folder and run again",
         )
     return anatomy.reshape(shape)

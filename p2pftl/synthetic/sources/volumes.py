@@ -142,7 +142,7 @@ class SyntheticVolumes(DataSource):
         contoured = np.array([decode_contours(sample.index) for sample in samples], np.bool_)
         volumes, masks = [], []
         for row, sample in enumerate(samples):
-            where = f"phantom cache: volume {row + 1} of the {len(samples)} asked for"
+            where = f"synthetic CT cache: volume {row + 1} of the {len(samples)} asked for"
             if sample.file.startswith(UNRENDERED):
                 raise DataError(
                     codes.DATA_NOT_FOUND,

@@ -1,6 +1,4 @@
-"""`p2pftl twin`: what it says on logs, phantoms and folders, and that bad input is one line, exit
-code 2 and no name of anybody.
-"""
+"""`p2pftl twin`: output, and one-line errors with exit code 2 and no patient data."""
 
 from __future__ import annotations
 

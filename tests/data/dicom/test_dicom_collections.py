@@ -1,4 +1,4 @@
-"""The DICOM files that come with other projects' test suites, against pydicom as the reference.
+"""Compare our DICOM reader with pydicom on other projects' test files.
 
 CONTRIBUTING.md says how to fetch more of them.
 """

@@ -1,6 +1,4 @@
-"""A domain for every twin: classes, patients and test images of its own, and no image in two
-places.
-"""
+"""The `domains` source: classes, patients and test images per twin, without overlap."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""DICOM folders as hospitals export them: all is read or set aside, and nothing without a word."""
+"""PACS exports: every DICOM file is read, or skipped with a note."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Odd but sound exports that once misled the readers."""
+"""Regression tests for unusual but valid exports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Volumes with one label for each series, study or patient: read, and learnt from."""
+"""The `labelled_volumes` source: reading and training."""
 
 from __future__ import annotations
 

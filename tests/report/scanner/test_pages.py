@@ -1,6 +1,4 @@
-"""The pages and tables of a folder of twins: what they say, when they are written, and that a
-browser shows them.
-"""
+"""Pages and tables of a folder of twins: content, updates and rendering in a browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pictures can be painted of every topology, hold every twin, and are the same every time."""
+"""Topology drawings are complete and deterministic."""
 
 from __future__ import annotations
 

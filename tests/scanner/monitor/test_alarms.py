@@ -1,4 +1,4 @@
-"""Alarms of watched scanners: raised when they should be, received once, and never in the way."""
+"""Alarms of watched scanners: raised on time, delivered once, never blocking."""
 
 from __future__ import annotations
 

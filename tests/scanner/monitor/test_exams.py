@@ -1,4 +1,4 @@
-"""From files to the dose of exams; the oddities are those of OpenREM's sample reports."""
+"""Exam doses from DICOM files, with the oddities of OpenREM's sample reports."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Water phantoms that arrive in a watched folder: measured, judged study by study, and their twin
-goes where they lead.
-"""
+"""Water phantoms in a watched folder: measurement, verdicts and lifecycle transitions."""
 
 from __future__ import annotations
 

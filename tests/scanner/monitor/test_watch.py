@@ -366,7 +366,7 @@ def test_killed_at_any_moment_it_counts_each_file_once(tmp_path: Path) -> None:
     )
 
 
-# ---------------------------------------------------------------------- the promise of issue 4
+# ---------------------------------------------------------------------- each file counts once
 
 
 DROPPING = """

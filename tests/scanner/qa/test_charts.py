@@ -1,6 +1,4 @@
-"""False alarms and delays of the charts, by simulation, against the table of SCANNER_TWIN.md
-section 5.
-"""
+"""False-alarm rates and detection delays of the control charts, by simulation."""
 
 import math
 from dataclasses import replace

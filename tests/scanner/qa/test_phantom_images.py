@@ -1,4 +1,4 @@
-"""Phantoms as hospitals scan them: found wherever they lie, and measured as what they are."""
+"""Locate, classify and measure phantoms as hospitals scan them."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Air, fat and aorta of patients: found in a drawn chest, silent where there is none, moved by what
-moves HU.
-"""
+"""Calibration surrogates in patient slices: air, fat and aorta."""
 
 import numpy as np
 import pytest

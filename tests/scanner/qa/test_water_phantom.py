@@ -1,6 +1,4 @@
-"""Every fault has the signature that SCANNER_TWIN.md section 5 gives it, in pixels, averaged over
-40 phantoms.
-"""
+"""Signature of every fault in water phantom images, averaged over many scans."""
 
 from dataclasses import astuple, fields, replace
 from functools import cache
@@ -26,7 +24,7 @@ from p2pftl.scanner.simulator.phantom_sampling import sample_phantom_reading
 from p2pftl.synthetic.acquisition import compute_mean_nps_frequency, compute_mtf50
 from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
-DAILY = PhantomProtocol(size=256)  # the reference of the page
+DAILY = PhantomProtocol(size=256)  # the reference protocol
 FINE = PhantomProtocol()  # the daily phantom: what frequencies and rings need
 IMAGES = 40
 KNOWN = PhantomBaseline(0.0, 5.73, 20)

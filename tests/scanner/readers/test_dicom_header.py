@@ -1,4 +1,4 @@
-"""What lies in the export folder of a hospital beside plain slices."""
+"""Classify the files of a PACS export that are not plain slices."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Days of simulated scanners: every incident shows in what the twin can see, service mends it, the
-log replays.
-"""
+"""Simulated scanners: incidents are observable, service fixes them, and the log replays."""
 
 import math
 import time
@@ -538,7 +536,7 @@ def test_the_calibration_error_of_a_scanner_shows_in_its_phantom_and_once_in_ima
     assert scan(device, true).mean().item() == pytest.approx(30, abs=2.5)
     while device.day < 30:
         device.simulate_day()
-    assert device.log.state.lifecycle in ("baseline", "active"), "a water calibration mends it"
+    assert device.log.state.lifecycle in ("baseline", "active"), "a water calibration fixes it"
     assert scan(device, true).mean().item() == pytest.approx(0, abs=2.5)
 
 

@@ -1,6 +1,4 @@
-"""Every kind of incident has the signature of SCANNER_TWIN.md sections 5 and 10, seen by the twin
-through days of phantoms.
-"""
+"""Signature of every kind of incident in the daily phantoms."""
 
 import math
 from collections.abc import Callable
@@ -21,7 +19,7 @@ from p2pftl.scanner.state.tube import SECONDS_PER_DAY, TubeConstants
 # an incident comes when the baseline is learnt; 20 phantoms before and after it are averaged
 START, DAYS = 21, 41
 STILL = Ageing(day_hu=0.0, walk_hu=0.0, ring_hu=0.0)
-# nothing is mended meanwhile
+# nothing is fixed meanwhile
 FORBEARING = QaPolicy(QaLimits(1e4, 1e4, 1e4, 1e4, 1e4), ChartPolicy(threshold=1e9, width=1e9))
 PATIENT = SimulationConfig(workload=PatientWorkload(exams=2), ageing=STILL, policy=FORBEARING)
 USUAL = SimulationConfig(workload=PatientWorkload(exams=2))
@@ -364,5 +362,5 @@ def test_each_kind_of_incident_has_a_signature() -> None:
 
 
 @pytest.mark.parametrize("kind", SIGNATURES)
-def test_an_incident_shows_as_the_page_says(kind: str) -> None:
+def test_an_incident_has_its_signature_in_the_phantoms(kind: str) -> None:
     SIGNATURES[kind]()

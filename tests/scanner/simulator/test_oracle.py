@@ -1,4 +1,4 @@
-"""The image-domain model against a scanner in the projection domain (SCANNER_TWIN.md section 3)."""
+"""Compare the image-domain model with a projection-domain simulator."""
 
 import numpy as np
 import pytest
@@ -97,8 +97,7 @@ def test_six_sectors_give_noise_the_direction_it_has_in_a_thorax():
     assert wrong[6] < wrong[1] / 2.5
 
 
-# Water 203 and 300 mm with a wall, kVp, mAs, kernel; photons, HU of the model and of XCIST: the
-# table of section 3.
+# Water 203 and 300 mm with a wall, kVp, mAs, kernel; photons, HU of the model and of XCIST.
 PUBLISHED = [
     (203, 120, 200, "soft", 5727, 13.2, 12.6),
     (203, 120, 200, "standard", 5727, 20.2, 19.2),

@@ -1,4 +1,4 @@
-"""What-if: predictions follow the model, all else is refused with its reason."""
+"""What-if predictions follow the model; other questions are rejected."""
 
 import math
 

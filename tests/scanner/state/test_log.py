@@ -1,4 +1,4 @@
-"""A device's log: the state is its fold, replay gives it back, a changed byte is found."""
+"""Device log: replay gives the same state, and a changed byte is detected."""
 
 import json
 import math

@@ -1,4 +1,4 @@
-"""What people and other programs see of a device."""
+"""Text and JSON views of a device."""
 
 import json
 import re

@@ -1,6 +1,4 @@
-"""The tube: heat by its differential equation, life by its distribution (SCANNER_TWIN.md section
-4).
-"""
+"""X-ray tube model: heat equation and lifetime distribution."""
 
 import math
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Organs of the phantom stand where a radiologist looks for them."""
+"""Positions of the abdominal organs in synthetic CT."""
 
 from dataclasses import replace
 from itertools import combinations

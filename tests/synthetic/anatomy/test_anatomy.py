@@ -1,6 +1,4 @@
-"""The phantom is one body in three dimensions, whatever slice is asked for, in whatever order and
-size.
-"""
+"""Synthetic anatomy is consistent in 3-D, for any slice, order and size."""
 
 import numpy as np
 import pytest

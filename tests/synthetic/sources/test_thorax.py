@@ -1,6 +1,4 @@
-"""The embedded source: a balanced catalogue, real files per twin's scanner, made once and never
-half.
-"""
+"""The `synthetic_ct` source: balanced catalogue, DICOM files per scanner, atomic cache."""
 
 import shutil
 import subprocess
