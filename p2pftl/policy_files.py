@@ -16,8 +16,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from importlib import import_module
 from importlib.abc import SourceLoader
-from importlib.util import module_from_spec, spec_from_loader
+from importlib.machinery import ModuleSpec
+from importlib.util import spec_from_loader
 from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
@@ -66,20 +68,22 @@ class PolicyFile(SourceLoader):
     def get_data(self, path: str) -> bytes:
         return self.source
 
+    @property
+    def module_name(self) -> str:
+        return f"{self.stem}_{self.sha256[:16]}"
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        """Find the module of this file, as an entry of `sys.meta_path`."""
+        return spec_from_loader(name, self) if name == self.module_name else None
+
     def import_module(self) -> ModuleType:
         """Return the module; its code runs once per process, and its exceptions are passed on."""
-        name = f"{self.stem}_{self.sha256[:16]}"
         with _import_lock:
-            if name not in sys.modules:
-                spec = spec_from_loader(name, self)
-                assert spec is not None
-                sys.modules[name] = module_from_spec(spec)  # dataclasses look it up there
-                try:
-                    self.exec_module(sys.modules[name])
-                except BaseException:
-                    del sys.modules[name]
-                    raise
-            return sys.modules[name]
+            sys.meta_path.append(self)  # last, so that no import in another thread skips a finder
+            try:
+                return import_module(self.module_name)
+            finally:
+                sys.meta_path.remove(self)
 
 
 class NetworkFile(PolicyFile):
