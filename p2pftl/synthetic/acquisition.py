@@ -1,10 +1,10 @@
 """Simulation of CT acquisition: blur, noise and calibration error on images of the true anatomy.
 
-This is an image-domain model (constants from
-XCIST/gecatsim 1.6.6 spectra: tungsten 7 deg, 3 mm Al, 3 mm Lumex). It is valid for 70..140 kVp and
-at least 30 detected photons per ray. It does not model scatter, bowtie filters, helical
-artefacts, metal or iterative reconstruction. The kernel `lung` has no measured curve and uses that
-of `bone`. Units: mm, HU, kV, mA s per rotation; frequencies in 1/mm.
+This is an image-domain model (constants from XCIST/gecatsim 1.6.6 spectra: tungsten 7 deg, 3 mm Al,
+3 mm Lumex). It is valid for 70..140 kVp and at least 30 detected photons per ray. It does not model
+scatter, bowtie filters, helical artefacts, metal or iterative reconstruction. The kernel `lung` has
+no measured curve and uses that of `bone`.
+Units: mm, HU, kV, mA s per rotation; frequencies in 1/mm.
 """
 
 from __future__ import annotations
