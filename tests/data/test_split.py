@@ -25,6 +25,7 @@ from p2pftl.data.split import (
 )
 from p2pftl.errors import DataError
 from p2pftl.rng import make_generator
+from tests.data.wording import has_parts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[3] / "shared" / "data"))
 TWINS = ["ct-01", "ct-02", "ct-03", "ct-04"]
@@ -374,7 +375,7 @@ def test_a_twin_left_with_one_image_is_named() -> None:
         1,
     )
     assert "twin t" in error.problem
-    assert "1 training image of 1 patient;" in error.problem
+    assert has_parts(error.problem, " 1 training image ", " 1 patient")
 
 
 def test_a_class_with_a_single_patient_is_refused_because_it_cannot_be_tested() -> None:

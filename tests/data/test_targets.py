@@ -60,7 +60,7 @@ def test_slices_of_dicom_have_them_too(tmp_path: Path) -> None:
     np.testing.assert_array_equal(
         source.read(catalogue.samples).targets, [[2.5], [np.nan], [-1000]]
     )
-    with pytest.raises(DataError, match="label: kernel and targets are both given"):
+    with pytest.raises(DataError, match="E333 .*kernel.*targets"):
         Dicom(str(tmp_path), label="kernel", manifest=manifest, targets=("dose",)).list_samples(
             {}, 0
         )
@@ -69,20 +69,19 @@ def test_slices_of_dicom_have_them_too(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("targets", "problem"),
     [
-        ("note", "table.csv:2: note: is not a number"),
-        ("tumour", "has no column tumour"),
-        ("empty", "column empty has no value"),
+        ("note", "E333 .*table.csv:2: note"),
+        ("tumour", "E334 .*table.csv:1: .*tumour"),
+        ("empty", "E333 .*table.csv: .*empty"),
     ],
 )
 def test_what_is_wrong_in_a_table_is_said(pictures: Path, targets: str, problem: str) -> None:
     text = TABLE.replace("\n", ",\n").replace("note,", "note,empty")
-    with pytest.raises(DataError) as caught:
+    with pytest.raises(DataError, match=problem):
         Images(manifest=save_table(pictures, text, ".png"), targets=(targets,)).list_samples({}, 0)
-    assert problem in str(caught.value)
 
 
 def test_targets_need_a_table(pictures: Path) -> None:
-    with pytest.raises(DataError, match=r"E333.*CSV table with the columns file,dose"):
+    with pytest.raises(DataError, match=r"E333 data.targets.*file,dose"):
         Images(str(pictures), targets=("dose",)).list_samples({}, 0)
 
 

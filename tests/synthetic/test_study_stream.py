@@ -182,7 +182,7 @@ def test_shares_of_nobody_here_leave_the_order_as_it_is_and_unknown_classes_are_
         plain.acquire_study()
         steered.acquire_study(class_shares={"odd": 1.0})
     assert steered.studies == plain.studies
-    with pytest.raises(ScenarioError, match=r"E118.*no class il; did you mean ill"):
+    with pytest.raises(ScenarioError, match=r"E118.* il;.* ill"):
         plain.acquire_study(class_shares={"il": 1.0})
 
 

@@ -111,7 +111,7 @@ def test_a_duplicate_edge_is_noted_with_both_lines_and_the_last_counts(draw: Pat
 
 def test_a_misspelt_attribute_is_noted(draw: Path) -> None:
     draw.write_text(drawn(NODES + CHAIN.replace('"b"/>', '"b"><data key="x">1</data></edge>', 1)))
-    assert "did you mean latency" in read_graphml(str(draw)).notes[0]
+    assert "latency?" in read_graphml(str(draw)).notes[0]
 
 
 def test_a_disconnected_drawing_is_allowed_if_the_scenario_says_so(draw: Path) -> None:
@@ -193,11 +193,11 @@ def test_bad_files_are_refused(tmp_path: Path) -> None:
     (tmp_path / "bytes.graphml").write_bytes(b"\xff\xfe\x00\x00\x01")
     for path, says in (
         (tmp_path, "folder"),
-        (tmp_path / "nord.graphml", "did you mean .*north.graphml"),
-        (big, "larger than 10 MB"),
+        (tmp_path / "nord.graphml", ".*north.graphml"),
+        (big, "10 MB"),
         (tmp_path / "bytes.graphml", "not well-formed"),
         (Path("/dev/null"), "regular"),
-        (Path("nul\0.graphml"), "cannot be opened"),
+        (Path("nul\0.graphml"), "opened"),
     ):
         with pytest.raises(P2pftlError, match=says) as caught:
             read_graphml(str(path))

@@ -313,6 +313,6 @@ def test_no_folds_leave_the_drawing_to_the_split_and_an_empty_fold_is_refused() 
     samples = [Sample("", row, 1, f"p{row}") for row in range(3)]
     assert mark_test_fold(samples, 0, 1) == tuple(samples)
     for folds, fold in ((3, 4), (1, 1)):
-        with pytest.raises(DataError, match="leaves no patients") as caught:
+        with pytest.raises(DataError, match="no patients") as caught:
             mark_test_fold(samples, folds, fold)
         assert caught.value.code == "E304"

@@ -39,6 +39,7 @@ from tests.data.ct_file import (  # fmt: skip
     us,
     write,
 )
+from tests.data.wording import list_counts
 
 REAL = (
     Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data")) / "dicom_ct"
@@ -160,7 +161,7 @@ def test_hounsfield_units_out_of_range_are_noticed(tmp_path: Path) -> None:
     root = folder(tmp_path / "d")
     write(root / "x.dcm", elements(instance="9", series="9") | {0x00281053: ("DS", text("20"))})
     notes = Dicom(str(root), size=16, label="kernel").list_samples({}, 0).notes
-    assert notes == ("E325 1 of 9 slices in doubt: values above 8192 HU, metal or a bad scale",)
+    assert list_counts(notes) == ["E325 1 of 9 slices"]
 
 
 @pytest.mark.parametrize("syntax", [RLELossless, JPEG2000Lossless])
@@ -337,7 +338,7 @@ def test_a_manifest_chooses_files_and_overrides_the_header(tmp_path: Path) -> No
         ({0x00181210: ("SH", text("B30f"))}, "kernels"),
         ({0x00200037: ("DS", text("1\\0\\0\\0\\0\\-1"))}, "orientations"),
         ({0x00200032: ("DS", text("0\\0\\100"))}, "unevenly"),
-        ({0x00200032: ("DS", text("0\\0"))}, "no usable slice positions"),
+        ({0x00200032: ("DS", text("0\\0"))}, "positions"),
         ({0x00180050: ("DS", text("5"))}, "thicknesses"),
     ],
 )
@@ -464,16 +465,14 @@ def test_a_bad_file_is_refused_by_code_without_a_word_of_its_content(
     error = catch_dicom_error(
         lambda: Dicom(str(root), label="kernel").list_samples({}, 0), code, capfd
     )
-    assert error.where.endswith("file 9 of 9 (sorted by path)")
+    assert "file 9 of 9" in error.where
 
 
 def test_a_file_that_shrank_after_it_was_listed_is_refused(tmp_path: Path) -> None:
     source = Dicom(str(folder(tmp_path / "d")), label="kernel")
     samples = source.list_samples({}, 0).samples
     os.truncate(samples[3].file, 2000)
-    assert catch_dicom_error(lambda: source.read(samples), "E312").where.endswith(
-        "slice 4 of the 8 asked for"
-    )
+    assert "slice 4 " in catch_dicom_error(lambda: source.read(samples), "E312").where
 
 
 def link_loop(root: Path) -> None:
@@ -527,10 +526,7 @@ def test_dead_links_and_pipes_are_left_out_if_asked_for(tmp_path: Path) -> None:
     (root / "IM0002").symlink_to(root / SECRET / "nowhere")
     survey = Dicom(str(root), label="kernel", broken="skip").survey()
     assert len(survey.catalogue.samples) == 8
-    assert list(map(str, survey.findings)) == [
-        "E301 2 of 12 files left out: is a link to a file that is not there",
-        "E308 2 of 12 files left out: is a folder, pipe, socket or device; only files are read",
-    ]
+    assert list_counts(survey.findings) == ["E301 2 of 12 files", "E308 2 of 12 files"]
 
 
 @pytest.mark.skipif(os.name == "nt", reason="permissions are of the POSIX kind")

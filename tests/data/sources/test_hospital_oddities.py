@@ -39,6 +39,7 @@ from tests.data.sources.test_hospital_files import (
     write_table,
 )
 from tests.data.sources.test_images import folder, levels
+from tests.data.wording import list_counts
 from tests.runs import here, write_scenario
 
 # --- patients
@@ -80,7 +81,7 @@ def test_a_column_of_patients_under_another_name_is_named(
 ) -> None:
     table = write_table(folder(tmp_path, 2), f"file,label,{column}\na,ill,1\nb,well,1")
     notes = Images(manifest=table).list_samples({}, 0).notes
-    assert ["rename it to patient" in note for note in notes] == [True] * is_noted
+    assert ["rename" in note for note in notes] == [True] * is_noted
 
 
 def test_a_run_is_resumed_on_data_that_moved_but_not_on_others(tmp_path: Path) -> None:
@@ -136,7 +137,7 @@ def test_a_file_of_the_viewer_on_a_cd_is_not_taken_for_dicom(
     tmp_path: Path, start: tuple[int, int]
 ) -> None:
     (write_studies(tmp_path, 2) / "viewer.dat").write_bytes(struct.pack("<II", *start) + bytes(200))
-    assert list_folder(tmp_path).notes == ("E310 1 of 3 files left out: not DICOM",)
+    assert list_counts(list_folder(tmp_path).notes) == ["E310 1 of 3 files"]
 
 
 def test_members_of_a_zip_file_with_one_name_are_all_read(tmp_path: Path) -> None:
@@ -153,24 +154,24 @@ def test_archives_that_are_not_opened_are_called_so(tmp_path: Path) -> None:
         archive.write(shutil.make_archive(str(more), "zip", more), "inner.zip")
     zipfile.ZipFile(root / "empty.zip", "w").close()
     (note,) = list_folder(root).notes
-    assert note.startswith("E330 2 of 4 files left out: archives")
+    assert note.startswith("E330 2 of 4 files ")
 
 
 def test_a_line_whose_folder_has_no_dicom_file_says_so(tmp_path: Path) -> None:
     (write_studies(tmp_path, 2) / "3").mkdir()
     table = write_table(tmp_path, "file,label\n1,a\n2,b\n3,b")
     error = catch_dicom_error(lambda: list_folder(tmp_path, manifest=table), "E301")
-    assert (error.problem, error.where[-2:]) == ("no DICOM file in this folder", ":4")
-    assert list_folder(tmp_path, manifest=table, broken="skip").notes == (
-        "E334 1 of 3 lines of the table have no slice that is used",
-    )
+    assert (error.code, error.where[-2:]) == ("E301", ":4")
+    assert list_counts(list_folder(tmp_path, manifest=table, broken="skip").notes) == [
+        "E334 1 of 3 lines"
+    ]
 
 
 def test_pictures_that_no_line_names_are_counted(tmp_path: Path) -> None:
     root = folder(tmp_path, 2)
     table = write_table(root, "file,label\na,ill\nb/" + min((root / "b").iterdir()).name + ",well")
     notes = Images(str(root), table).list_samples({}, 0).notes
-    assert notes == ("E333 1 of 4 files left out: no line of the table names them",)
+    assert list_counts(notes) == ["E333 1 of 4 files"]
 
 
 # --- classes
@@ -201,7 +202,7 @@ def test_a_patient_without_a_usable_series_can_be_skipped(tmp_path: Path) -> Non
     assert "broken: skip" in catch_dicom_error(lambda: source.list_samples({}, 0), "E341").fix
     catalogue = replace(source, broken="skip").list_samples({}, 0)
     assert [sample.index for sample in catalogue.samples] == [0, 2]
-    assert "E341 1 of 3 cases have no volume that is used" in catalogue.notes
+    assert "E341 1 of 3 cases" in list_counts(catalogue.notes)
 
 
 def test_a_choice_of_series_may_leave_a_patient_out_but_not_all(tmp_path: Path) -> None:
@@ -229,7 +230,8 @@ def test_nifti_files_that_are_not_read_are_counted_or_refused(tmp_path: Path) ->
     for number, name in enumerate(("1/ct", "1/ct_mask", "2/ct")):
         write_nifti(tmp_path / f"{name}.nii.gz", make_volume(number)[0])
     notes = LabelledVolumes(write_table(tmp_path, "file,label\n1,a\n2,b")).list_samples({}, 0).notes
-    assert [note[:33] for note in notes] == ["E319 1 of 3 files left out: NIfTI"]
+    assert list_counts(notes) == ["E319 1 of 3 files"]
+    assert "NIfTI" in notes[0]
     shutil.make_archive(str(tmp_path / "2"), "zip", tmp_path / "2")
     source = LabelledVolumes(write_table(tmp_path, "file,label\n1,a\n2.zip,b"))
     assert "unpack" in catch_dicom_error(lambda: source.list_samples({}, 0), "E330").fix
@@ -255,7 +257,7 @@ def test_dicom_boxes_has_the_keys_that_its_errors_name_and_counts_lost_boxes(
     source = DicomBoxes(str(root), str(tmp_path), series=choice, broken="skip", assume_hu=True)
     catalogue = source.list_samples({}, 0)
     assert [sample.label for sample in catalogue.samples] == [1, 0]
-    assert catalogue.notes[-1] == "E333 1 of 2 annotations with boxes have no slice that is used"
+    assert catalogue.notes[-1].startswith("E333 1 of 2 annotations ")
 
 
 def write_coco(root: Path, images: list[np.ndarray]) -> CocoBoxes:

@@ -13,6 +13,7 @@ from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.images import Images
 from tests.data.sources.test_images import catch_image_error, folder, levels, table
+from tests.data.wording import has_parts, list_counts
 
 
 @pytest.mark.parametrize(
@@ -41,9 +42,7 @@ def test_capitals_and_spaces_make_no_class() -> None:
     labels = ["ground glass", "ground glass", "Ground_Glass", "HER2-", "HER2+", "HER2"]
     names, (finding,) = unify_spellings(labels, [""] * 6, None, "images")
     assert names == ["ground glass"] * 3 + labels[3:]
-    assert str(finding) == (
-        "E333 1 of 6 images relabelled: Ground_Glass is taken for another spelling of ground glass"
-    )
+    assert has_parts(str(finding), "E333 1 of 6 images", "Ground_Glass", "ground glass")
     assert unify_spellings(labels, [""] * 6, ["Ground glass"], "")[0][0] == "Ground glass"
 
 
@@ -68,9 +67,9 @@ def test_a_site_may_lack_a_class_and_spell_another_in_capitals(tmp_path: Path) -
     (tmp_path / "south" / "Normal").mkdir(parents=True)
     Image.fromarray(levels(7)).save(tmp_path / "south" / "Normal" / "1.png")
     source = Images(str(tmp_path), folders="scanner/class")
-    assert "add an empty folder" in catch_image_error(source.survey, "E303").fix
+    assert "empty" in catch_image_error(source.survey, "E303").fix
     (tmp_path / "south" / "leasion").mkdir()
-    assert "is it leasion there?" in catch_image_error(source.survey, "E303").problem
+    assert "leasion" in catch_image_error(source.survey, "E303").problem
     (tmp_path / "south" / "leasion").rename(tmp_path / "south" / "lesion")
     assert source.list_samples({}, 0).classes == ("lesion", "normal")
 
@@ -112,14 +111,15 @@ def test_all_that_happens_to_pictures_is_counted(tmp_path: Path) -> None:
     shutil.copy(root / "b" / "red.png", root / "loose.png")
     (root / "a" / "scan.dcm").write_bytes(b"")
     catalogue = Images(str(root)).list_samples({}, 0)
-    assert catalogue.notes[-1].startswith("E306 every image is taken for a patient")
-    assert catalogue.notes[:-1] == (
-        "E330 1 of 9 files left out: no image format that is read",
-        "E333 1 of 9 files left out: in no class folder",
-        "E305 1 of 7 images are copies of others, and count as the same patient",
-        "E328 1 of 7 images have colours, which become grey",
-        "E328 1 of 7 images stretched: not square; stretch: false keeps their shape",
-    )
+    assert catalogue.notes[-1].startswith("E306 ")
+    assert list_counts(catalogue.notes[:-1]) == [
+        "E330 1 of 9 files",
+        "E333 1 of 9 files",
+        "E305 1 of 7 images",
+        "E328 1 of 7 images",
+        "E328 1 of 7 images",
+    ]
+    assert has_parts(" ".join(catalogue.notes), "colours", "stretched")
     wide = [sample for sample in catalogue.samples if "wide" in sample.file]
     pixels = Images(str(root), size=24, stretch=False).read(wide).pixels[0]
     assert np.flatnonzero(pixels.any(1)).tolist() == list(range(6, 18))

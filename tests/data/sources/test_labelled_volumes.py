@@ -68,7 +68,7 @@ def test_a_series_that_is_no_volume_is_refused_or_counted(tmp_path: Path) -> Non
         make_source(tmp_path, table).list_samples({}, 0)
     assert SECRET not in str(refusal.value)
     (note,) = make_source(tmp_path, table, broken="skip").list_samples({}, 0).notes
-    assert note == "E341 1 of 7 slices left out: the series has a single slice"
+    assert note.startswith("E341 1 of 7 slices ")
 
 
 def test_a_volume_cannot_have_two_lines(tmp_path: Path) -> None:

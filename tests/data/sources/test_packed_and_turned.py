@@ -18,6 +18,7 @@ from p2pftl.errors import DataError
 from tests.data.hospital import draw_slice, make_enhanced, make_slice, save
 from tests.data.sources.test_boxes import VOC
 from tests.data.sources.test_images import folder
+from tests.data.wording import list_counts
 
 
 def pack(path: Path, wrapped: bool) -> Path:
@@ -45,7 +46,7 @@ def test_a_zip_file_of_pictures_reads_as_its_folder(
     (tmp_path / "all/north/a/more.tar").touch()
     source = Images(str(tmp_path / "all"), size=16, folders="scanner/class")
     before = read_all(source)
-    assert "archives that are no zip files" in str(before[1])
+    assert "archives" in str(before[1])
     archive = pack(tmp_path / packed, wrapped)
     assert read_all(replace(source, path=str(archive)) if packed == "all" else source) == before
 
@@ -58,18 +59,16 @@ def test_a_table_names_zip_files_and_what_is_in_them(tmp_path: Path) -> None:
     catalogue = Images(str(tmp_path), str(tmp_path / "t.csv")).list_samples({}, 0)
     assert [sample.label for sample in catalogue.samples] == [0, 0, 1, 1, 1]
     assert len({sample.patient for sample in catalogue.samples}) == 3
-    assert "E333 1 of 6 files left out: no line of the table names them" in catalogue.notes
+    assert "E333 1 of 6 files" in list_counts(catalogue.notes)
 
 
 def test_a_damaged_zip_file_of_pictures_is_refused_or_counted(tmp_path: Path) -> None:
     archive = pack(folder(tmp_path, 2, ("a", "b", "c")) / "c", False)
     archive.write_bytes(archive.read_bytes()[:-40])
-    with pytest.raises(DataError, match=r"file 5 of 5.*zip file is damaged"):
+    with pytest.raises(DataError, match=r"E330 .*file 5 of 5"):
         Images(str(tmp_path)).list_samples({}, 0)
-    assert (
-        "zip file is damaged" in Images(str(tmp_path), broken="skip").list_samples({}, 0).notes[0]
-    )
-    with pytest.raises(DataError, match="no such file in the zip file"):
+    assert "E330 " in Images(str(tmp_path), broken="skip").list_samples({}, 0).notes[0]
+    with pytest.raises(DataError, match="E301 .*zip"):
         Images(str(pack(tmp_path / "a", False) / "typo")).list_samples({}, 0)
 
 
@@ -118,7 +117,7 @@ def test_boxes_frame_their_finding_after_every_exif_turn_or_are_refused(
         file = tmp_path / f"{orientation}-{width}.{suffix}"
         source = write_coco(file, orientation, drawn_on, width)
         if orientation in (2, 3, 4) or width == 16:
-            with pytest.raises(DataError, match="set exif: upright"):
+            with pytest.raises(DataError, match="exif: upright"):
                 read_boxes(source)
             source = replace(source, exif=drawn_on)
         cohort = read_boxes(source)

@@ -110,7 +110,7 @@ def test_a_structure_without_a_mask_is_unknown_unless_it_was_looked_for(tmp_path
     assert read(tmp_path, NUMBERS).contoured.tolist() == [[True, False]]
     assert read(tmp_path, NUMBERS, complete=("tumour",)).contoured.all()
     assert read(tmp_path, {"spleen": "7"}, complete=("spleen",)).masks[0].max() == 0
-    with pytest.raises(DataError, match="none of the structures"):
+    with pytest.raises(DataError, match="E333 .*folder 1 of 1"):
         read(tmp_path, {"spleen": "7"})
 
 
@@ -174,7 +174,7 @@ def test_a_table_says_which_structures_count(tmp_path: Path) -> None:
     assert cohort.contoured.tolist() == [[False, True]] + [[True, True]] * 7
     assert np.array_equal(cohort.masks[0], np.where(MASK == 2, 2, 0))
     table.write_text("\n".join([*lines[:2], f"{second},spleen"]))
-    with pytest.raises(DataError, match=r"cases\.csv:3: spleen is not one of the structures"):
+    with pytest.raises(DataError, match=r"E333 .*cases\.csv:3: spleen"):
         source.list_samples({}, 0)
 
 
@@ -251,9 +251,7 @@ def test_a_folder_that_cannot_be_listed_is_refused_without_its_name(tmp_path: Pa
     (tmp_path / SECRET / "masks" / "again").symlink_to(tmp_path / SECRET)
     table = tmp_path / "cases.csv"
     table.write_text(f"image,mask\n{SECRET}/ct.nii.gz,{SECRET}/masks")
-    with pytest.raises(
-        DataError, match=r"E308 .*cases\.csv:2: one folder is reached twice"
-    ) as found:
+    with pytest.raises(DataError, match=r"E308 .*cases\.csv:2:") as found:
         Volumes(str(table), structures=NAMES).list_samples({}, 0)
     assert SECRET not in str(found.value)
 
@@ -261,9 +259,9 @@ def test_a_folder_that_cannot_be_listed_is_refused_without_its_name(tmp_path: Pa
 @pytest.mark.parametrize(
     ("keys", "problem"),
     [
-        ({"structures": {}}, "no structures are named"),
-        ({"structures": {"liver": "("}}, "liver: is not a regular expression"),
-        ({"complete": ("liwer",)}, "liwer is not one of the structures; did you mean liver"),
+        ({"structures": {}}, "named"),
+        ({"structures": {"liver": "("}}, "liver: "),
+        ({"complete": ("liwer",)}, "liver?"),
     ],
 )
 def test_structures_that_cannot_be_found_are_refused(

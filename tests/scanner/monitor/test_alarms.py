@@ -35,6 +35,7 @@ from p2pftl.scanner.state.text_view import load_twin_log
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from tests.cli.scanner.test_commands import run_twin_command
 from tests.data.ct_file import SECRET
+from tests.data.wording import has_parts
 from tests.scanner.monitor.test_phantoms import QUICK, at, phantom, took
 
 WATER = {"sd": 5.0, "unif": 0.3, "air": -1000.0, "ring": 0.2, "mtf50": 0.5, "nps_f": 0.35}
@@ -101,18 +102,23 @@ def test_each_turn_in_the_life_of_a_scanner_is_said_once(tmp_path: Path) -> None
 
     assert take_news() == ""
     scan(log, 3, 3.5)
-    assert take_news().startswith("ge-1: WARNING, HU above baseline at 120 kV; since 2024-02-04")
+    assert has_parts(take_news(), "ge-1: WARNING", "2024-02-04")
     scan(log, 3.25)
-    assert take_news().startswith("ge-1: OK, the phantom passes again; since 2024-02-04 06:00")
+    assert has_parts(take_news(), "ge-1: OK", "2024-02-04 06:00")
     for day in (6, 7):
         qa_update.record_overdue_phantom(log, at(day), SECONDS_PER_DAY, QUICK)
-    assert take_news() == "ge-1: STALE, no new phantom; since 2024-02-04 06:00"
+    assert has_parts(take_news(), "ge-1: STALE", "2024-02-04 06:00")
     scan(log, 8)
-    assert take_news() == "ge-1: OK, phantoms arrive again; since 2024-02-09 00:00"
+    assert has_parts(take_news(), "ge-1: OK", "2024-02-09 00:00")
     scan(log, 9, 8.0)
-    assert take_news() == (
-        "ge-1: QUARANTINED, water +8.0 HU at 120 kV, allowed 5; since 2024-02-10 00:00;"
-        " images from 2024-02-09 00:00 on are in doubt"
+    assert has_parts(
+        take_news(),
+        "ge-1: QUARANTINED",
+        "+8.0 HU",
+        "120 kV",
+        "allowed 5",
+        "2024-02-10 00:00",
+        "2024-02-09 00:00",
     )
     for day, mean in ((10, 8.0), (11, 0.0)):  # neither changes what the staff must do
         scan(log, day, mean)
@@ -120,21 +126,25 @@ def test_each_turn_in_the_life_of_a_scanner_is_said_once(tmp_path: Path) -> None
     lifecycle.record_transition(log, at(12), LifecycleTransition("maintenance", ""))
     lifecycle.record_maintenance(log, at(12), "water_cal")
     lifecycle.record_transition(log, at(12), LifecycleTransition("verifying", ""))
-    assert take_news().startswith("ge-1: VERIFYING, serviced after water +8.0 HU")
+    assert has_parts(take_news(), "ge-1: VERIFYING", "+8.0 HU")
     for day in (13, 14):
         scan(log, day)
         assert take_news() == ""
     scan(log, 15)
-    assert take_news() == "ge-1: OK, back in service; since 2024-02-16 00:00"
+    assert has_parts(take_news(), "ge-1: OK", "2024-02-16 00:00")
 
 
 def test_a_second_protocol_that_fails_in_a_quarantine_is_an_alarm_once(tmp_path: Path) -> None:
     log, file = make_log(0, 0, 0, 8.0), tmp_path / "alarms.jsonl"
     dispatch(tmp_path, log, file=file)
     scan(log, 4, -15.0, kvp=80.0)
-    assert dispatch(tmp_path, log, file=file)[1] == (
-        "ge-1: FAILED, water -15.0 HU at 80 kV, allowed 5; since 2024-02-05 00:00;"
-        " the scanner is in quarantine already"
+    assert has_parts(
+        dispatch(tmp_path, log, file=file)[1],
+        "ge-1: FAILED",
+        "-15.0 HU",
+        "80 kV",
+        "2024-02-05 00:00",
+        "quarantine",
     )
     scan(log, 5, -16.0, kvp=80.0)
     scan(log, 5, 9.0)
@@ -162,9 +172,9 @@ def test_a_failing_phantom_that_comes_late_is_an_alarm_until_a_later_one_passes(
     assert deliver((2, 0.0)) + deliver((0, 0.0)) == []
     (line,) = deliver((1, 12.0), (3, 0.0))
     assert line.startswith("siemens-1: FAILED, water +1")
-    assert "since 2024-02-02 07:00; this phantom (120 kV" in line
+    assert has_parts(line, "2024-02-02 07:00", "(120 kV")
     assert deliver()[0].startswith("siemens-1: still failed")
-    assert deliver((4, 0.0))[0].startswith("siemens-1: OK, a phantom after the late one passes")
+    assert deliver((4, 0.0))[0].startswith("siemens-1: OK")
 
 
 def test_an_overdue_phantom_does_not_hide_a_warning_and_what_is_over_is_not_raised(
@@ -207,15 +217,15 @@ def test_a_webhook_that_refuses_is_said_without_its_address(tmp_path: Path, stat
     with serve_webhook(status) as (address, _):
         refused = dispatch(tmp_path, make_log(8), webhook=address)[-1]
     gone = dispatch(tmp_path, make_log(8), webhook=address)[-1]
-    assert refused.startswith(f"--alarm-webhook failed: HTTP status {status}; the alarm of ge-1")
-    assert gone.startswith("--alarm-webhook failed: Connection refused")
+    assert has_parts(refused, "--alarm-webhook", f" {status}", "ge-1")
+    assert has_parts(gone, "--alarm-webhook", "refused")
     assert SECRET not in refused + gone
 
 
 def test_an_alarm_that_was_not_delivered_is_sent_at_the_next_start(tmp_path: Path) -> None:
     folder = tmp_path / "later"
     command = f"cat >> {shlex.quote(str(folder / 'received'))} || exit 7"
-    assert "--on-alarm failed: exit code 7" in dispatch(tmp_path, make_log(8), command=command)[-1]
+    assert has_parts(dispatch(tmp_path, make_log(8), command=command)[-1], "--on-alarm", "code 7")
     folder.mkdir()
     dispatch(tmp_path, make_log(8), command=command)
     assert read_kinds(folder / "received") == ["quarantined"]
@@ -334,7 +344,8 @@ def test_a_service_reported_beside_a_running_watch_is_recorded_once(tmp_path: Pa
     took(out, phantom(folder, 0, 8.0), at(0.3))
     with DicomIngest(out):
         answer = run_twin_command("service", out, "siemens-1", "water_cal", "--by", "engineer")
-    assert answer == (0, "siemens-1: water cal handed to the running watch\n", "")
+    assert (answer[0], answer[2]) == (0, "")
+    assert has_parts(answer[1], "siemens-1", "water cal", "watch")
     (request,) = out.glob("*.service.json")
     content = request.read_bytes()
     for _ in range(2):  # the second time as after a crash

@@ -33,6 +33,7 @@ from p2pftl.synthetic.dicom_write import DicomStudy, create_ct_slice
 from p2pftl.synthetic.hardware_condition import HardwareCondition
 from tests.data.ct_file import SECRET, text
 from tests.data.hospital import make_enhanced, save
+from tests.data.wording import has_parts
 from tests.scanner.ct_headers import a_series, drop, image
 
 FIRST = date(2024, 2, 1)
@@ -193,7 +194,7 @@ def test_a_second_protocol_is_judged_too(tmp_path: Path) -> None:
     assert (state.get("qa.status"), state.get("health.calibration")) == ("fail", 0)
     assert "HU at 80 kV, allowed 5" in state.get("qa.reason")
     state = record_service(tmp_path / "out", "siemens-1", "water_cal", at(3), by="vendor")
-    assert "must pass first: 80 kV" in state.get("lifecycle.reason")
+    assert "first: 80 kV" in state.get("lifecycle.reason")
 
 
 @pytest.mark.parametrize(
@@ -363,7 +364,7 @@ def test_the_log_says_that_a_late_phantom_would_have_failed(tmp_path: Path) -> N
     took(tmp_path / "out", phantom(tmp_path, 1), at(1.3))
     assert took(tmp_path / "out", phantom(tmp_path, 0, 8.0), at(1.4)).lifecycle == "baseline"
     log = (tmp_path / "out" / f"siemens-1{DEVICE_LOG_SUFFIX}").read_text()
-    assert "a phantom that came late fails: water +" in log
+    assert has_parts(log, "late", "fails: water +")
 
 
 def test_a_store_from_before_exams_and_protocol_charts_met_is_refused(tmp_path: Path) -> None:

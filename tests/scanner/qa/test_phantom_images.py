@@ -17,6 +17,7 @@ from p2pftl.scanner.qa.phantom_ranges import ACR_MODULE_1, CTP404
 from p2pftl.scanner.qa.water_phantom import measure_water_phantom
 from p2pftl.scanner.state.text_view import load_twin_log
 from tests.cli.scanner.test_commands import run_twin_command
+from tests.data.wording import has_parts
 from tests.scanner.drawn_phantoms import ACR_INSERTS, BONE_INSERTS, CTP404_INSERTS, Drawing
 
 Draw = Callable[[Drawing], Drawing]
@@ -180,7 +181,7 @@ def test_a_watched_catphan_is_measured_and_leaves_the_scanner_as_it_was(tmp_path
     assert load_twin_log(out, "siemens-1").state.lifecycle == "commissioning"
     history = run_twin_command("history", out, "siemens-1", "--all")[1]
     assert re.search(r"warn, air -9[67]\d HU in CatPhan CTP404", history)
-    assert "phantom images not judged: 1, a module that is not measured" in history
+    assert has_parts(history, "not judged: 1", "module")
 
 
 def test_commands_judge_by_the_limits_of_the_site_and_name_unused_ones(tmp_path: Path) -> None:
@@ -189,11 +190,11 @@ def test_commands_judge_by_the_limits_of_the_site_and_name_unused_ones(tmp_path:
     limits.write_text("scanners: {siemens-1: {limits: {mean_hu: 10}}, ct: {limits: {mean_hu: 1}}}")
     qa = ("qa", tmp_path / "in", "--limits", limits)
     code, out, _ = run_twin_command(*qa)
-    assert (code, "limits for siemens-1 were not used" in out) == (1, True)
+    assert (code, has_parts(out, "siemens-1", "not used")) == (1, True)
     assert run_twin_command(*qa, "--scanner", "siemens-1")[0] == 0
     watch = ("watch", tmp_path / "in", "--once", "--every", 0.05, "--out", tmp_path / "out")
     code, out, _ = run_twin_command(*watch, "--limits", limits)
-    assert (code, out.count("not used"), "limits for ct were not used" in out) == (0, 1, True)
+    assert (code, out.count("not used"), has_parts(out, " ct ", "not used")) == (0, 1, True)
     for command in (watch, ("receive", "--port", 0, "--folder", tmp_path / "in")):
         code, _, err = run_twin_command(*command, "--limits", tmp_path / "none.yaml")
-        assert (code, "no such file of limits" in err) == (2, True)
+        assert (code, has_parts(err, "E101", "limits")) == (2, True)

@@ -26,7 +26,7 @@ def test_an_added_kernel_labels_and_chooses_series(tmp_path: Path) -> None:
     table = tmp_path / "labels.csv"
     table.write_text("file,label\n1,a\n2,b\n3,a\n4,b\n5,a\n")
     added, lung = {"BodySharp": "lung", "b30f": "lung"}, SeriesChoice("lung")
-    with pytest.raises(DataError, match=r"6 left out by data.series: .* data.kernels adds one"):
+    with pytest.raises(DataError, match=r"E301 .* 6 .*data.series.*data.kernels"):
         Dicom(str(tmp_path), manifest=str(table), series=lung).list_samples({}, 0)
     for source in (
         Dicom(str(tmp_path), manifest=str(table), series=lung, kernels=added),

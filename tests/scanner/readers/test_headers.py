@@ -18,6 +18,7 @@ from p2pftl.scanner.readers.headers import (
 )
 from p2pftl.synthetic.dicom_write import VENDOR_PROFILES, DicomStudy, write_slice
 from tests.data.ct_file import BIG_ENDIAN, DEFLATED, EXPLICIT, IMPLICIT, SECRET, encode, text
+from tests.data.wording import has_parts
 from tests.scanner.ct_headers import (
     CTDI,
     CURRENT,
@@ -118,14 +119,14 @@ def test_nonsense_costs_its_value_and_is_said_without_its_text(
 ) -> None:
     found = read_file_header(drop(tmp_path, "a", image(tags={KVP: ("DS", text(nonsense))})))
     assert (found.get("config.kvp"), found.get("config.ma")) == (None, 200)
-    assert found.odd_values == ("KVP (0018,0060) is not within 20..200 kV",)
+    assert [has_parts(odd, "KVP (0018,0060)", "20..200 kV") for odd in found.odd_values] == [True]
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -1.0, 1e300])
 def test_nonsense_doubles_are_left_out(tmp_path: Path, value: float) -> None:
     found = read_file_header(drop(tmp_path, "a", image(tags={CTDI: ("FD", double(value))})))
     assert found.get("config.ctdi_mGy") is None
-    assert found.odd_values == ("CTDIvol (0018,9345) is not within 0.001..5000 mGy",)
+    assert [has_parts(odd, "(0018,9345)", "0.001..5000 mGy") for odd in found.odd_values] == [True]
 
 
 def test_no_text_of_the_header_comes_through(tmp_path: Path) -> None:

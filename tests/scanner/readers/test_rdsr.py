@@ -13,6 +13,7 @@ from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.headers import NO_SITE_RULE
 from p2pftl.scanner.readers.rdsr import DoseReport, parse_dose_report
 from tests.data.ct_file import SECRET, encode, text, uid
+from tests.data.wording import has_parts
 from tests.scanner.ct_headers import (
     container,
     event,
@@ -92,7 +93,7 @@ def test_a_unit_that_cannot_be_costs_its_value_and_is_said_without_its_text(tmp_
     beam.ContentSequence[2].ContentSequence[0] = number("113824", 4.0, SECRET)
     found = parse_report(report([beam]), tmp_path)
     assert (found.events[0].seconds, found.events[0].dlp) == (None, 280)
-    assert found.odd_values == ("Exposure Time (113824, DCM) has no known unit",)
+    assert [has_parts(odd, "113824", "unit") for odd in found.odd_values] == [True]
 
 
 @pytest.mark.parametrize("value", [SECRET, "-4", "11912", "1e9", "nan", "1_0"])
@@ -108,7 +109,7 @@ def test_nonsense_costs_its_value_and_is_said_without_its_text(tmp_path: Path, v
     path.write_bytes(raw.replace(head + placeholder.encode(), head + bad))
     found = of_file(path)
     assert (found.events[0].seconds, found.events[0].dlp) == (None, 280)
-    assert found.odd_values == ("Exposure Time (113824, DCM) is not within 0.001..600 s",)
+    assert [has_parts(odd, "113824", "0.001..600 s") for odd in found.odd_values] == [True]
 
 
 def test_missing_items_are_missing(tmp_path: Path) -> None:

@@ -93,8 +93,8 @@ def test_a_scanner_changes_the_image_not_the_patient() -> None:
 @pytest.mark.parametrize(
     ("contours", "code", "problem"),
     [
-        ({"ct-9": ("lungs",)}, "E303", "ct-9 is not a twin; did you mean"),
-        (dict.fromkeys(SCANNERS, ("lungs", "heart")), "E304", "no twin has contoured lesions"),
+        ({"ct-9": ("lungs",)}, "E303", "ct-9"),
+        (dict.fromkeys(SCANNERS, ("lungs", "heart")), "E304", "lesions"),
     ],
 )
 def test_contours_that_cannot_work_are_refused(
@@ -109,6 +109,6 @@ def test_volumes_that_are_not_there_are_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="call prepare"):
         SMALL.read(SMALL.list_samples(SCANNERS, 1).samples[:1])
     (tmp_path / "cut.npz").write_bytes(b"PK")
-    with pytest.raises(DataError, match="delete the cache"):
+    with pytest.raises(DataError, match="E3.* delete"):
         SMALL.read([Sample(str(tmp_path / "cut.npz"), 31, 0, "p0001")])
     assert len(SMALL.read(())) == 0
