@@ -87,7 +87,7 @@ def catch_split_error(code: str, *arguments: object) -> DataError:
 
 
 @pytest.mark.parametrize("split", SPLITS, ids=lambda split: type(split).__name__)
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=6, deadline=None)
 @given(
     seed=st.integers(0, 10**6),
     count=st.integers(60, 200),

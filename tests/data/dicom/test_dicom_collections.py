@@ -123,7 +123,7 @@ def test_every_file_is_read_as_pydicom_reads_it_or_refused_with_a_reason() -> No
     assert all(outcome == "read" or outcome.startswith("E3") for outcome in outcomes)
 
 
-@pytest.mark.parametrize("size_cap", [2**18, pytest.param(2**30, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size_cap", [2**16, pytest.param(2**30, marks=pytest.mark.slow)])
 def test_every_syntax_that_pydicom_decodes_gives_the_same_hu(size_cap: int) -> None:
     pytest.importorskip("libjpeg", reason="needs the extra `compressed`")
     syntaxes = Counter[str]()

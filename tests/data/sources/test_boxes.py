@@ -16,6 +16,7 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes, mark_test_fold
 from p2pftl.errors import DataError
 from p2pftl.synthetic.anatomy.patient import SyntheticPatient
+from p2pftl.synthetic.sources import case_rendering
 from p2pftl.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View, render_case
 from tests.data.ct_file import SECRET, elements, encode
 
@@ -71,8 +72,9 @@ def test_the_radiograph_is_denser_where_the_lesions_are() -> None:
 
 @pytest.mark.parametrize("view", ["ct", pytest.param("radiograph", marks=pytest.mark.slow)])
 def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
-    view: View, synthetic_cache: Path
+    view: View, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(case_rendering, "count_usable_cores", lambda: 1)  # each imports torch
     source = replace(SMALL, view=view, cache=str(synthetic_cache))
     samples = source.list_samples({}, 7).samples
     assert len(samples) == (8 if view == "ct" else 4)
@@ -249,6 +251,10 @@ def test_the_real_boxes_are_read(real_data: Path) -> None:
     assert sum(map(len, cohort.boxes)) == cohort.labels.sum() == 37
     assert len({sample.patient for sample in samples if sample.label}) == 2
     assert cohort.boxes[int(np.argmax(cohort.labels))].max() < 128
+
+
+@pytest.mark.slow
+def test_the_real_boxes_of_radiographs_are_read(real_data: Path) -> None:
     folder = real_data / "xray_boxes"
     opacities = ("Ground Glass Opacities", "Consolidation")
     radiographs = CocoBoxes(

@@ -572,18 +572,21 @@ def outcome(path: Path) -> str:
     return refusal.code
 
 
-def test_whatever_bytes_are_flipped_only_our_own_error_escapes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("attempts", [200, pytest.param(600, marks=pytest.mark.slow)])
+def test_whatever_bytes_are_flipped_only_our_own_error_escapes(
+    attempts: int, tmp_path: Path
+) -> None:
     sound = {syntax: encode(elements(16), syntax) for syntax in (EXPLICIT, IMPLICIT, DEFLATED)}
     path = tmp_path / "mutant.dcm"
     outcomes: Counter[str] = Counter()
-    for seed in range(600):
+    for seed in range(attempts):
         rng = make_generator(3, "mutant", seed)
         raw = bytearray(sound[(EXPLICIT, IMPLICIT, DEFLATED)[seed % 3]])
         for at in rng.integers(128, len(raw), 1 + seed % 7):
             raw[at] = rng.integers(256)
         path.write_bytes(raw[: len(raw) if seed % 4 else int(rng.integers(len(raw)))])
         outcomes[outcome(path)] += 1
-    assert outcomes["read"] > 50, outcomes
+    assert outcomes["read"] > attempts / 12, outcomes
     assert len(outcomes) > 8, outcomes
 
 

@@ -419,6 +419,7 @@ def test_a_class_folder_that_is_a_dead_link_is_never_left_out(tmp_path: Path) ->
 
 
 @needs("sars_cov2_ct")
+@pytest.mark.slow
 def test_the_real_covid_slices_are_catalogued_in_blocks_and_read() -> None:
     source = Images(str(DATA / "sars_cov2_ct"), block=10)
     catalogue = source.list_samples({}, 0)

@@ -319,6 +319,7 @@ def test_real_dicom_masks(
     assert np.count_nonzero(mask) == voxels
 
 
+@pytest.mark.slow
 def test_a_real_series_with_a_nifti_mask(real_data: Path, tmp_path: Path) -> None:
     root = real_data / "volumes" / "totalseg_example"
     if not root.is_dir():

@@ -339,7 +339,12 @@ def test_a_signal_ends_it_cleanly_with_the_totals(tmp_path: Path, number: int) -
     ]
 
 
-def test_killed_at_any_moment_it_counts_each_file_once(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "moments", [[0.15], pytest.param([0.05, 0.15, 0.3], marks=pytest.mark.slow)]
+)
+def test_killed_at_any_moment_it_counts_each_file_once(
+    tmp_path: Path, moments: list[float]
+) -> None:
     for number in range(300):
         drop(
             tmp_path / "in",
@@ -351,7 +356,7 @@ def test_killed_at_any_moment_it_counts_each_file_once(tmp_path: Path) -> None:
                 hour=f"10{number % 280 % 3}500",
             ),
         )
-    for moment in (0.05, 0.15, 0.3):
+    for moment in moments:
         process = watching(tmp_path)
         time.sleep(moment)
         process.kill()
@@ -377,7 +382,7 @@ from tests.data.ct_file import SECRET, encode, text, text
 folder = Path(sys.argv[1])
 MR = {0x00080060: ("CS", text("MR"))}
 KV = {0x00180060: ("DS", text(SECRET))}
-for n in range(1000):
+for n in range(int(sys.argv[2])):
     kind, where, name = n % 20, folder / f"{SECRET}{n % 7}" / str(n % 3), f"{SECRET}-{n}.dcm"
     tags = image(n, series=n % 5, serial=str(n % 4), z=float(n), hour=f"10{n % 5}000")
     if kind == 0: drop(where, name, tags, 0)
@@ -400,11 +405,14 @@ for n in range(1000):
 """
 
 
-def test_a_thousand_files_dropped_by_another_process_are_each_counted_once(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("count", [200, pytest.param(1000, marks=pytest.mark.slow)])
+def test_files_dropped_by_another_process_are_each_counted_once(
+    count: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     desk = Desk(tmp_path)
-    other = subprocess.Popen([sys.executable, "-c", DROPPING, str(desk.folder)], cwd=ROOT)
+    other = subprocess.Popen(
+        [sys.executable, "-c", DROPPING, str(desk.folder), str(count)], cwd=ROOT
+    )
     meanwhile = 0
     while (running := other.poll() is None) or desk.look() or desk.watch.waiting:
         meanwhile += desk.look() if running else 0
@@ -412,10 +420,11 @@ def test_a_thousand_files_dropped_by_another_process_are_each_counted_once(
     assert other.returncode == 0
     assert meanwhile > 0
     found = desk.found
-    assert found.refused == {"E310": 50, "E311": 50, "E312": 50, "E319": 50}
-    assert list(found.odd_values.values()) == [50]
-    assert (found.images, found.again) == (750, 50)  # kind 5 is a copy of the image of kind 6
-    assert sum(found.twins.values()) == 750
+    each = count // 20
+    assert found.refused == dict.fromkeys(("E310", "E311", "E312", "E319"), each)
+    assert list(found.odd_values.values()) == [each]
+    assert (found.images, found.again) == (15 * each, each)  # kind 5 is a copy of kind 6
+    assert sum(found.twins.values()) == 15 * each
     assert len(found.twins) == 4
     desk.intake.__exit__(None, None, None)
     for path in desk.out.glob(f"*{DEVICE_LOG_SUFFIX}"):

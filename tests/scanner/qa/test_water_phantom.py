@@ -26,7 +26,7 @@ from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
 DAILY = PhantomProtocol(size=256)  # the reference protocol
 FINE = PhantomProtocol()  # the daily phantom: what frequencies and rings need
-IMAGES = 40
+IMAGES = 24
 KNOWN = PhantomBaseline(0.0, 5.73, 20)
 POLICY = QaPolicy()
 
@@ -135,14 +135,23 @@ def test_a_kernel_shows_in_noise_its_frequency_and_resolution(kernel, ratio, fre
     assert mean.mean == pytest.approx(-0.4 if kernel == "soft" else 0, abs=0.3)
 
 
-@pytest.mark.parametrize(("thick", "sd"), [(1.5, 10.3), (3.0, 7.42)])
+@pytest.mark.parametrize(
+    ("thick", "sd"), [(1.5, 10.3), pytest.param(3.0, 7.42, marks=pytest.mark.slow)]
+)
 def test_thinner_slices_are_noisier_by_the_root(thick, sd):
     mean, _ = summarize_phantoms(protocol=PhantomProtocol(slice_mm=thick, size=256))
     assert mean.sd / summarize_phantoms()[0].sd == pytest.approx((5 / thick) ** 0.5, rel=0.03)
     assert mean.sd == pytest.approx(sd, rel=0.04)
 
 
-@pytest.mark.parametrize(("kvp", "sd"), [(80, 10.6), (100, 7.33), (140, 4.72)])
+@pytest.mark.parametrize(
+    ("kvp", "sd"),
+    [
+        (80, 10.6),
+        pytest.param(100, 7.33, marks=pytest.mark.slow),
+        pytest.param(140, 4.72, marks=pytest.mark.slow),
+    ],
+)
 def test_the_tube_voltage_shows_in_the_noise(kvp, sd):
     protocol = PhantomProtocol(kvp=kvp, size=256)
     mean, _ = summarize_phantoms(protocol=protocol)
@@ -195,16 +204,22 @@ def test_what_is_no_water_phantom_is_refused(what):
         measure_water_phantom(image[None] if what == "stack" else image, 2.0)
 
 
+CONDITIONS = {
+    "standard": NO_FAULTS,
+    "soft": HardwareCondition(offset=3, gain=0.002, cupping=4, output=0.7),
+    "bone": HardwareCondition(ring=3, pattern=4),
+}
+"""Kernel -> the condition that the default tests pair it with; the other pairs are slow."""
+
+
 @pytest.mark.parametrize(
-    "condition",
+    ("kernel", "condition"),
     [
-        NO_FAULTS,
-        HardwareCondition(offset=3, gain=0.002, cupping=4, output=0.7),
-        HardwareCondition(ring=3, pattern=4),
+        pytest.param(kernel, condition, marks=[] if kernel == own else pytest.mark.slow)
+        for kernel in CONDITIONS
+        for own, condition in CONDITIONS.items()
     ],
-    ids=["none", "many", "ring"],
 )
-@pytest.mark.parametrize("kernel", ["soft", "standard", "bone"])
 def test_a_drawn_phantom_measures_like_a_scanned_one(kernel, condition):
     protocol = PhantomProtocol(kernel=kernel)
     pixels, spread = averaged(

@@ -286,9 +286,12 @@ def test_a_software_version_passes_only_if_it_looks_like_the_vendors(text: str) 
     )  # type: ignore[arg-type]
 
 
-def test_mutated_headers_are_read_or_refused_without_a_word_of_them(tmp_path: Path) -> None:
+@pytest.mark.parametrize("attempts", [120, pytest.param(400, marks=pytest.mark.slow)])
+def test_mutated_headers_are_read_or_refused_without_a_word_of_them(
+    attempts: int, tmp_path: Path
+) -> None:
     whole, path, refused = encode(image()), tmp_path / "a", 0
-    for number in range(400):
+    for number in range(attempts):
         chance = make_generator(7, "mutant", number)
         mutant = bytearray(whole)
         for at in chance.integers(128, len(whole) - 600, size=1 + number % 4):
@@ -300,4 +303,4 @@ def test_mutated_headers_are_read_or_refused_without_a_word_of_them(tmp_path: Pa
             refused += 1
             said = f"{problem!r}{problem}{problem.__context__}"
         assert SECRET not in said
-    assert 50 < refused < 350
+    assert 1 / 8 < refused / attempts < 7 / 8

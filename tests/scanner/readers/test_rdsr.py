@@ -279,10 +279,13 @@ def test_comments_are_never_read(tmp_path: Path) -> None:
     assert SECRET not in f"{found}"
 
 
-def test_mutated_reports_are_read_or_refused_without_a_word_of_them(tmp_path: Path) -> None:
+@pytest.mark.parametrize("attempts", [50, pytest.param(250, marks=pytest.mark.slow)])
+def test_mutated_reports_are_read_or_refused_without_a_word_of_them(
+    attempts: int, tmp_path: Path
+) -> None:
     path = save(report([event(), event("1.2.9.2")]), tmp_path)
     whole, refused = path.read_bytes(), 0
-    for attempt in range(250):
+    for attempt in range(attempts):
         chance = make_generator(7, "mutant", attempt)
         mutant = bytearray(whole)
         for at in chance.integers(128, len(whole), size=1 + attempt % 4):
@@ -294,4 +297,4 @@ def test_mutated_reports_are_read_or_refused_without_a_word_of_them(tmp_path: Pa
             refused += 1
             said = f"{problem!r}{problem}{problem.__context__}"
         assert SECRET not in said
-    assert 10 < refused < 240
+    assert 0.04 < refused / attempts < 0.96

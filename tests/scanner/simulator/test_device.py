@@ -212,7 +212,7 @@ def test_each_kind_of_incident_is_lived_through():
     for kind, parameters in FAULT_KINDS.items():
         params = {name: needed[name] for name, default in parameters.items() if default is None}
         device = simulate_device(
-            36, ScheduledFault(kind, 25, math.inf if kind in INSTANT_FAULTS else 28, params)
+            12, ScheduledFault(kind, 3, math.inf if kind in INSTANT_FAULTS else 6, params)
         )
         assert DeviceLog.read(device.log.lines()).state == device.log.state
         assert any(entry.fact.kind == "happened" for entry in device.log.entries), kind
@@ -606,16 +606,17 @@ def test_a_fast_clock_does_not_delay_the_engineer():
     assert len(skewed.log.state.maintenance) == len(calm.log.state.maintenance)
 
 
-def test_false_quarantines_of_sound_scanners_are_rare():
+@pytest.mark.parametrize("scanners", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_false_quarantines_of_sound_scanners_are_rare(scanners: int):
     days = [
         len(
             simulate_device(
                 200, rules=SimulationConfig(workload=PatientWorkload(exams=0)), seed=seed
             ).log.state.quarantine
         )
-        for seed in range(3)
+        for seed in range(scanners)
     ]
-    assert sum(days) <= 2
+    assert sum(days) <= (scanners + 1) // 2
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from tests.scanner import projection
 
 GEOMETRY = Geometry(views=500)
 KERNELS = ("soft", "standard", "bone")
+ONE_FAST_KERNEL = ["standard", *(pytest.param(k, marks=pytest.mark.slow) for k in ("soft", "bone"))]
 
 
 def protocol(kernel):
@@ -37,7 +38,7 @@ def check_local(kernel, side):
     assert linear.median().item() == pytest.approx(1, abs=0.085 if kernel == "bone" else 0.05)
 
 
-@pytest.mark.parametrize("kernel", KERNELS)
+@pytest.mark.parametrize("kernel", ONE_FAST_KERNEL)
 def test_local_noise_in_a_thorax_is_that_of_backprojected_rays(kernel):
     check_local(kernel, 96)
 
@@ -49,7 +50,7 @@ def test_local_noise_in_a_thorax_is_that_of_backprojected_rays_at_every_size(ker
     check_local(kernel, side)
 
 
-@pytest.mark.parametrize("kernel", KERNELS)
+@pytest.mark.parametrize("kernel", ONE_FAST_KERNEL)
 def test_radial_noise_power_has_the_shape_of_the_reference(kernel):
     side, pixel = 128, 0.7
     line = (torch.arange(side) - (side - 1) / 2) * pixel

@@ -51,10 +51,11 @@ def test_reading_gives_the_same_state_bit_for_bit():
     assert again.state.get("qa.last.mean") == 0.1 + 0.2
 
 
-def test_every_changed_byte_is_refused_at_its_entry():
+@pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.slow)])
+def test_every_changed_byte_is_refused_at_its_entry(stride: int):
     data = story().lines()
     owner = [data[:place].count(b"\n") for place in range(len(data))]
-    for place in range(len(data)):
+    for place in range(0, len(data), stride):
         for bit in (1, 16):
             broken = data[:place] + bytes([data[place] ^ bit]) + data[place + 1 :]
             with pytest.raises(CheckpointError) as refused:
