@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import logging
 import os
+import select
 import socket
 import threading
 import time
@@ -202,8 +203,10 @@ def test_silent_connections_do_not_shut_out_a_scanner(
         silent = [callers.enter_context(socket.create_connection(address)) for _ in range(12)]
         silent[-1].sendall(b"\x01\x00\x00\x00")  # the beginning of a request
         assert send(receiver.port, ct()) == [0]
-        silent[0].settimeout(5)
-        assert silent[0].recv(1) == b""  # the oldest had to go
+        # each connection is accepted in a thread of its own, so any may count as the oldest
+        closed, _, _ = select.select(silent, [], [], 5)
+        assert closed
+        assert closed[0].recv(1) == b""
 
 
 def test_senders_beyond_the_limit_are_told_so(
