@@ -22,7 +22,7 @@ from p2pftl.report.figures.folder import remove_figures
 from p2pftl.report.pages import run_report
 from p2pftl.results import device_logs, record, summary
 from p2pftl.results.privacy import AUDIT_FILE
-from p2pftl.scanner.monitor.ingest_store import LEDGER_FILE
+from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 
 SCENARIO_FILE = "scenario.yaml"
 STATE_FOLDER = "state"
@@ -151,7 +151,7 @@ class RunFolder:
                 where=where,
                 fix=f"{fix}, --resume to continue the run in it, or --force to write over it",
             )
-        if (self.path / TWINS_FOLDER / LEDGER_FILE).exists():
+        if (self.path / TWINS_FOLDER / STORE_FILE).exists():
             raise UsageError(
                 codes.OUTPUT_EXISTS,
                 f"holds {TWINS_FOLDER} of real scanners, which no run writes over",
