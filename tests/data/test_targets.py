@@ -61,7 +61,7 @@ def test_slices_of_dicom_have_them_too(tmp_path: Path) -> None:
     np.testing.assert_array_equal(
         source.read(catalogue.samples).targets, [[2.5], [np.nan], [-1000]]
     )
-    with pytest.raises(DataError, match="E333 .*kernel.*targets"):
+    with pytest.raises(DataError, match=r"E333 .*kernel.*targets"):
         Dicom(str(tmp_path), label="kernel", manifest=manifest, targets=("dose",)).list_samples(
             {}, 0
         )

@@ -155,5 +155,5 @@ def test_a_share_between_two_numbers_of_twins_is_met_on_average() -> None:
 
 
 def test_too_many_absences_are_refused() -> None:
-    with pytest.raises(ScenarioError, match="E1.* 1000 "):
+    with pytest.raises(ScenarioError, match=r"E1.* 1000 "):
         Absences(0.3, 0.01, 1000.0)

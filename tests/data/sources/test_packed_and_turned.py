@@ -68,7 +68,7 @@ def test_a_damaged_zip_file_of_pictures_is_refused_or_counted(tmp_path: Path) ->
     with pytest.raises(DataError, match=r"E330 .*file 5 of 5"):
         Images(str(tmp_path)).list_samples({}, 0)
     assert "E330 " in Images(str(tmp_path), broken="skip").list_samples({}, 0).notes[0]
-    with pytest.raises(DataError, match="E301 .*zip"):
+    with pytest.raises(DataError, match=r"E301 .*zip"):
         Images(str(pack(tmp_path / "a", False) / "typo")).list_samples({}, 0)
 
 

@@ -110,7 +110,7 @@ def test_a_structure_without_a_mask_is_unknown_unless_it_was_looked_for(tmp_path
     assert read(tmp_path, NUMBERS).contoured.tolist() == [[True, False]]
     assert read(tmp_path, NUMBERS, complete=("tumour",)).contoured.all()
     assert read(tmp_path, {"spleen": "7"}, complete=("spleen",)).masks[0].max() == 0
-    with pytest.raises(DataError, match="E333 .*folder 1 of 1"):
+    with pytest.raises(DataError, match=r"E333 .*folder 1 of 1"):
         read(tmp_path, {"spleen": "7"})
 
 

@@ -254,7 +254,7 @@ def test_without_pynetdicom_it_says_what_to_install(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(__import__("sys").modules, "pynetdicom", None)
-    with pytest.raises(UsageError, match=r"E614.*dicomnet"):
+    with pytest.raises(UsageError, match=r"E614.*pip install pynetdicom"):
         DicomReceiver(tmp_path / "in", port=0)
 
 

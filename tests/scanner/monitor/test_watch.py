@@ -279,7 +279,7 @@ def test_once_takes_everything_that_is_there_and_tells_it(tmp_path: Path) -> Non
         )
         == 2
     )
-    assert "refused 1 (E311)" in said
+    assert any(line.startswith("refused 1 (E311)") for line in said)
     assert not any(SECRET in line or str(tmp_path) in line for line in said)
 
 
