@@ -175,7 +175,7 @@ def _count_patients(slices: Sequence[ListedSlice]) -> int:
 
 def _choose_picture_window(pictures: Sequence[Path]) -> dict[str, object]:
     """Return the window that keeps the values of 16-bit pictures; nothing for 8 bits."""
-    ranges = []
+    ranges: list[tuple[int, int]] = []
     for file in _take_sample(pictures, SAMPLED_CASES):
         with suppress(DataError):
             ranges += filter(None, [inspect_image(file, "", stamp_file(file)).deep_range])
@@ -392,7 +392,7 @@ def _describe_masks(
     if pairs:
         cases = [Case(str(base), base / p["image"], base / p["mask"], p["image"]) for p in pairs]
     else:
-        listing = list_cases(str(base), table and str(table))
+        listing = list_cases(str(base), str(table) if table else None)
         cases, labels = list(listing.cases), listing.labels
     if labels:  # nnU-Net's masks are complete
         keys["complete"] = names = list(labels)
