@@ -278,7 +278,7 @@ def _repeats_folders(manifest: Manifest, base: Path, count: int) -> bool:
 
 def _choose_volume_window(use: str, images: Sequence[Path]) -> dict[str, object]:
     is_offset = use == "labelled_volumes" and _holds_offset_values(images[0])
-    return {"window": [474, 1500]} if is_offset else {}
+    return {"window": [750, 1500]} if is_offset else {}
 
 
 def _find_class_folders(
