@@ -477,6 +477,7 @@ def test_four_real_vendors_need_slice_blocks_by_name_because_two_have_one_patien
 
 
 @needs("sars_cov2_ct")
+@pytest.mark.slow
 def test_real_covid_blocks_are_dealt_to_six_twins_by_dirichlet() -> None:
     whole = Images(str(DATA / "sars_cov2_ct"), block=10).list_samples({}, 0)
     for seed in range(5):

@@ -14,10 +14,10 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError
 from p2pftl.synthetic.anatomy.outlines import STRUCTURES
-from p2pftl.synthetic.sources import case_rendering
 from p2pftl.synthetic.sources.slices import SyntheticSlices
 from p2pftl.synthetic.sources.volumes import SyntheticVolumes
 from tests.data.ct_file import elements, write
+from tests.synthetic.in_process import render_volumes_here
 
 TABLE = "file,opacity,dose,note\n0,1,2.5,x\n1,0,,y\n2,,-1e3,z\n"
 
@@ -86,10 +86,8 @@ def test_targets_need_a_table(pictures: Path) -> None:
         Images(str(pictures), targets=("dose",)).list_samples({}, 0)
 
 
-def test_synthetic_slices_have_the_targets_of_their_masks(
-    synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(case_rendering, "count_usable_cores", lambda: 1)  # each imports torch
+@render_volumes_here()
+def test_synthetic_slices_have_the_targets_of_their_masks(synthetic_cache: Path) -> None:
     settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(synthetic_cache)}
     source = SyntheticSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]
     scanners = {"ct-01": Scanner()}

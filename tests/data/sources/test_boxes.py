@@ -74,7 +74,8 @@ def test_the_radiograph_is_denser_where_the_lesions_are() -> None:
 def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
     view: View, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(case_rendering, "count_usable_cores", lambda: 1)  # each imports torch
+    if view == "ct":  # each renderer imports torch; the slow case has one for each core
+        monkeypatch.setattr(case_rendering, "count_usable_cores", lambda: 1)
     source = replace(SMALL, view=view, cache=str(synthetic_cache))
     samples = source.list_samples({}, 7).samples
     assert len(samples) == (8 if view == "ct" else 4)

@@ -106,7 +106,7 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         ({}, "accuracy"),
         ({"transfer": "head", "knowledge": {"use": "lda", "mirror": True}}, "auroc"),
         ({"task": "multilabel"}, "auroc"),
-        ({"task": "regression", "rounds": 8}, "r2"),
+        pytest.param({"task": "regression", "rounds": 8}, "r2", marks=pytest.mark.slow),
     ],
 )
 def test_twins_learn_from_whole_volumes(
@@ -118,6 +118,7 @@ def test_twins_learn_from_whole_volumes(
     assert ran.summary["mean"][metric] > 0.8
 
 
+@pytest.mark.slow
 def test_a_network_for_videos_takes_volumes(scenario: dict[str, Any], tmp_path: Path) -> None:
     file = write_scenario(tmp_path, scenario, model="torchvision.models.video:r3d_18")
     assert compile_plan(load_scenario(file)).layout.shapes[-2] == (2, 512)

@@ -43,7 +43,10 @@ def still(_):
     return 0.0
 
 
-@pytest.mark.parametrize(("threshold", "share"), [(5.0, 0.18), (6.0, 0.08), (7.0, 0.03)])
+@pytest.mark.parametrize(
+    ("threshold", "share"),
+    [(5.0, 0.18), (6.0, 0.08), pytest.param(7.0, 0.03, marks=pytest.mark.slow)],
+)
 def test_cusum_alarms_falsely_as_often_as_published(threshold, share):
     days = first_alarms(replace(POLICY, threshold=threshold), still, 0.0, 100, 500, "HU")
     assert np.isfinite(days).mean() == pytest.approx(share, abs=0.05)

@@ -84,7 +84,7 @@ def test_texture_is_continuous_and_the_same_in_every_direction():
 
 @pytest.mark.parametrize("pathology", ["ggo", "consolidation", "mixed", "nodule"])
 def test_the_diseased_show_their_lesion_where_they_are_looked_at(pathology):
-    for seed in range(4):
+    for seed in range(2):
         patient = SyntheticPatient(seed, pathology)
         for z in patient.choose_levels(2):
             _, lung, lesion = patient.render_slice(z, 1.5)

@@ -39,6 +39,12 @@ def dealt(source, seed=7):
     return {"ct-01": Shard(of(0), of(1), test), "ct-02": Shard(of(2), (), test)}
 
 
+@pytest.fixture(autouse=True)
+def one_renderer(monkeypatch):
+    """Start one process for the few patients of a test; the module's fixtures use all cores."""
+    monkeypatch.setattr(render, "count_usable_cores", lambda: 1)
+
+
 def prepared(source, seed=7, progress=lambda done, of: None):
     return source.prepare(dealt(source, seed), SCANNERS, seed, progress)
 

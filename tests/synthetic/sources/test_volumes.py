@@ -14,6 +14,7 @@ from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import DataError
 from p2pftl.synthetic.anatomy.outlines import STRUCTURES
 from p2pftl.synthetic.sources.volumes import SyntheticVolumes, VolumeCase, render_volume
+from tests.synthetic.in_process import render_volumes_here
 
 SMALL = SyntheticVolumes(patients=9, slices=12, size=32)
 SCANNERS = {"ct-01": Scanner(kernel="soft"), "ct-02": Scanner(hu_offset=40), "ct-03": Scanner()}
@@ -24,7 +25,8 @@ def deal(source: SyntheticVolumes, seed: int = 3) -> dict[str, Shard]:
     shards = split_into_shards(
         source.list_samples(SCANNERS, seed), list(SCANNERS), Iid(), 0.2, 0, seed
     )
-    return source.prepare(shards, SCANNERS, seed, lambda done, total: None)
+    with render_volumes_here():
+        return source.prepare(shards, SCANNERS, seed, lambda done, total: None)
 
 
 @pytest.fixture(scope="module")
