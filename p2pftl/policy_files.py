@@ -16,14 +16,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from importlib import import_module
 from importlib.abc import SourceLoader
-from importlib.util import module_from_spec, spec_from_loader
+from importlib.machinery import ModuleSpec
+from importlib.util import spec_from_loader
 from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.optional import suggest_install
 
 CODE_FOLDER = "code"
 """Folder beside a resolved scenario with copies of the policy files that it names."""
@@ -65,20 +68,22 @@ class PolicyFile(SourceLoader):
     def get_data(self, path: str) -> bytes:
         return self.source
 
+    @property
+    def module_name(self) -> str:
+        return f"{self.stem}_{self.sha256[:16]}"
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        """Find the module of this file, as an entry of `sys.meta_path`."""
+        return spec_from_loader(name, self) if name == self.module_name else None
+
     def import_module(self) -> ModuleType:
         """Return the module; its code runs once per process, and its exceptions are passed on."""
-        name = f"{self.stem}_{self.sha256[:16]}"
         with _import_lock:
-            if name not in sys.modules:
-                spec = spec_from_loader(name, self)
-                assert spec is not None
-                sys.modules[name] = module_from_spec(spec)  # dataclasses look it up there
-                try:
-                    self.exec_module(sys.modules[name])
-                except BaseException:
-                    del sys.modules[name]
-                    raise
-            return sys.modules[name]
+            sys.meta_path.append(self)  # last, so that no import in another thread skips a finder
+            try:
+                return import_module(self.module_name)
+            finally:
+                sys.meta_path.remove(self)
 
 
 class NetworkFile(PolicyFile):
@@ -300,7 +305,10 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
         fix = "correct the error in the file"
         if isinstance(error, ImportError):
+            neighbour = Path(file.path).parent / (error.name or "")
+            is_neighbour = neighbour.is_dir() or Path(f"{neighbour}.py").is_file()
             fix = "the file can import installed packages, but not other files beside it"
+            fix = fix if is_neighbour else suggest_install(error) or fix
         raise ScenarioError(
             codes.USER_CODE_NOT_LOADED,
             f"cannot be imported: {type(error).__name__} at {place}: {text}",

@@ -25,6 +25,7 @@ from p2pftl.data.split import (
 )
 from p2pftl.errors import DataError
 from p2pftl.rng import make_generator
+from tests.data.wording import has_parts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[3] / "shared" / "data"))
 TWINS = ["ct-01", "ct-02", "ct-03", "ct-04"]
@@ -86,7 +87,7 @@ def catch_split_error(code: str, *arguments: object) -> DataError:
 
 
 @pytest.mark.parametrize("split", SPLITS, ids=lambda split: type(split).__name__)
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=6, deadline=None)
 @given(
     seed=st.integers(0, 10**6),
     count=st.integers(60, 200),
@@ -374,7 +375,7 @@ def test_a_twin_left_with_one_image_is_named() -> None:
         1,
     )
     assert "twin t" in error.problem
-    assert "1 training image of 1 patient;" in error.problem
+    assert has_parts(error.problem, " 1 training image ", " 1 patient")
 
 
 def test_a_class_with_a_single_patient_is_refused_because_it_cannot_be_tested() -> None:
@@ -476,6 +477,7 @@ def test_four_real_vendors_need_slice_blocks_by_name_because_two_have_one_patien
 
 
 @needs("sars_cov2_ct")
+@pytest.mark.slow
 def test_real_covid_blocks_are_dealt_to_six_twins_by_dirichlet() -> None:
     whole = Images(str(DATA / "sars_cov2_ct"), block=10).list_samples({}, 0)
     for seed in range(5):

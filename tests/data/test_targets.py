@@ -1,4 +1,4 @@
-"""Images that have several numbers instead of a class: from tables, and of the phantom."""
+"""Multi-label and regression targets, from tables and from synthetic CT."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from p2pftl.synthetic.anatomy.outlines import STRUCTURES
 from p2pftl.synthetic.sources.slices import SyntheticSlices
 from p2pftl.synthetic.sources.volumes import SyntheticVolumes
 from tests.data.ct_file import elements, write
+from tests.synthetic.in_process import render_volumes_here
 
 TABLE = "file,opacity,dose,note\n0,1,2.5,x\n1,0,,y\n2,,-1e3,z\n"
 
@@ -60,7 +61,7 @@ def test_slices_of_dicom_have_them_too(tmp_path: Path) -> None:
     np.testing.assert_array_equal(
         source.read(catalogue.samples).targets, [[2.5], [np.nan], [-1000]]
     )
-    with pytest.raises(DataError, match="label: kernel and targets are both given"):
+    with pytest.raises(DataError, match=r"E333 .*kernel.*targets"):
         Dicom(str(tmp_path), label="kernel", manifest=manifest, targets=("dose",)).list_samples(
             {}, 0
         )
@@ -69,24 +70,24 @@ def test_slices_of_dicom_have_them_too(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("targets", "problem"),
     [
-        ("note", "table.csv:2: note: is not a number"),
-        ("tumour", "has no column tumour"),
-        ("empty", "column empty has no value"),
+        ("note", "E333 .*table.csv:2: note"),
+        ("tumour", "E334 .*table.csv:1: .*tumour"),
+        ("empty", "E333 .*table.csv: .*empty"),
     ],
 )
 def test_what_is_wrong_in_a_table_is_said(pictures: Path, targets: str, problem: str) -> None:
     text = TABLE.replace("\n", ",\n").replace("note,", "note,empty")
-    with pytest.raises(DataError) as caught:
+    with pytest.raises(DataError, match=problem):
         Images(manifest=save_table(pictures, text, ".png"), targets=(targets,)).list_samples({}, 0)
-    assert problem in str(caught.value)
 
 
 def test_targets_need_a_table(pictures: Path) -> None:
-    with pytest.raises(DataError, match=r"E333.*CSV table with the columns file,dose"):
+    with pytest.raises(DataError, match=r"E333 data.targets.*file,dose"):
         Images(str(pictures), targets=("dose",)).list_samples({}, 0)
 
 
-def test_the_phantom_knows_what_a_slice_shows(synthetic_cache: Path) -> None:
+@render_volumes_here()
+def test_synthetic_slices_have_the_targets_of_their_masks(synthetic_cache: Path) -> None:
     settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(synthetic_cache)}
     source = SyntheticSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]
     scanners = {"ct-01": Scanner()}

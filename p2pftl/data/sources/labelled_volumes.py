@@ -20,7 +20,7 @@ from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.manifest import ManifestRow, find_amounts, read_manifest
 from p2pftl.data.patients import hash_samples, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
-from p2pftl.data.sources.volumes import Spacing, require_volume_readers
+from p2pftl.data.sources.volumes import Spacing
 from p2pftl.data.volumes.grid import (
     Array,
     allocate,
@@ -30,6 +30,7 @@ from p2pftl.data.volumes.grid import (
     resample,
     shift_affine,
 )
+from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFiles, VolumeFinder, identify_files
 from p2pftl.errors import DataError
 
@@ -58,7 +59,7 @@ class _ListedVolume:
 
 @dataclass(frozen=True)
 class LabelledVolumes(DataSource):
-    """CT volumes that have a class or values as a whole, in NIfTI or DICOM files.
+    """CT volumes in NIfTI or DICOM files with one class or set of values per volume.
 
     All are brought to one orientation and spacing. The network sees a box of `slices` x `size` x
     `size` voxels around the middle of the patient: what lies outside is cut off.

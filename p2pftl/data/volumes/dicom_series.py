@@ -27,6 +27,7 @@ from p2pftl.data.dicom.slice_file import (
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError
 from p2pftl.data.volumes.grid import Affine, Array, allocate
+from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.structures import FoundStructures, Patterns, match_name
 from p2pftl.errors import DataError
 
@@ -73,7 +74,7 @@ class Series:
 
 @dataclass(frozen=True)
 class FileKind:
-    """What a file is.
+    """Format and series of a file.
 
     Attributes:
         name: "NIfTI", or the modality of a DICOM file, or "" for any other file
@@ -96,6 +97,15 @@ def identify_dicom_file(path: Path) -> FileKind:
         modality, series = str(header.get("Modality", "")), str(header.get("SeriesInstanceUID", ""))
         return FileKind(modality, series, _find_references(header))
     return FileKind()
+
+
+def list_structure_names(path: Path) -> list[str]:
+    """Return the names of the regions of an RTSTRUCT, or of the segments of a SEG file."""
+    with suppress(Exception), open_dicom_file(path, "", MULTI_FRAME_FILE_CAP) as file:
+        header = dcmread(file, stop_before_pixels=True, force=True)
+        regions = [str(roi.ROIName) for roi in header.get("StructureSetROISequence", ())]
+        return regions + [str(part.SegmentLabel) for part in header.get("SegmentSequence", ())]
+    return []
 
 
 def read_series(slices: Sequence[ListedSlice]) -> Series:
@@ -190,7 +200,8 @@ def read_segments(path: Path, series: Series, patterns: Patterns, where: str) ->
     Raises:
         DataError: E342 if it refers to another series, E343 if it is damaged
     """
-    import highdicom  # an extra of its own
+    require_volume_readers()
+    import highdicom
 
     found = FoundStructures(np.zeros(series.hu.shape, np.uint8))
     with open_dicom_file(path, where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):

@@ -16,6 +16,7 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes, mark_test_fold
 from p2pftl.errors import DataError
 from p2pftl.synthetic.anatomy.patient import SyntheticPatient
+from p2pftl.synthetic.sources import case_rendering
 from p2pftl.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View, render_case
 from tests.data.ct_file import SECRET, elements, encode
 
@@ -38,7 +39,7 @@ def test_parts_that_touch_at_a_corner_are_one_and_small_ones_are_left_out() -> N
     assert project_boxes(find_bounding_slices(volume, 1)).tolist() == [[2, 1, 4, 3]]
 
 
-def test_each_box_is_the_tight_frame_of_a_lesion() -> None:
+def test_each_box_is_the_tight_bound_of_a_lesion() -> None:
     case = SMALL.build_case(ILL, Scanner(), seed=3)
     done, patient = render_case(case), SyntheticPatient(case.seed, "nodule", 64)
     for level, boxes in zip(patient.choose_levels(2), done.boxes, strict=True):
@@ -71,8 +72,10 @@ def test_the_radiograph_is_denser_where_the_lesions_are() -> None:
 
 @pytest.mark.parametrize("view", ["ct", pytest.param("radiograph", marks=pytest.mark.slow)])
 def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
-    view: View, synthetic_cache: Path
+    view: View, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if view == "ct":  # each renderer imports torch; the slow case has one for each core
+        monkeypatch.setattr(case_rendering, "count_usable_cores", lambda: 1)
     source = replace(SMALL, view=view, cache=str(synthetic_cache))
     samples = source.list_samples({}, 7).samples
     assert len(samples) == (8 if view == "ct" else 4)
@@ -249,6 +252,10 @@ def test_the_real_boxes_are_read(real_data: Path) -> None:
     assert sum(map(len, cohort.boxes)) == cohort.labels.sum() == 37
     assert len({sample.patient for sample in samples if sample.label}) == 2
     assert cohort.boxes[int(np.argmax(cohort.labels))].max() < 128
+
+
+@pytest.mark.slow
+def test_the_real_boxes_of_radiographs_are_read(real_data: Path) -> None:
     folder = real_data / "xray_boxes"
     opacities = ("Ground Glass Opacities", "Consolidation")
     radiographs = CocoBoxes(
@@ -313,6 +320,6 @@ def test_no_folds_leave_the_drawing_to_the_split_and_an_empty_fold_is_refused() 
     samples = [Sample("", row, 1, f"p{row}") for row in range(3)]
     assert mark_test_fold(samples, 0, 1) == tuple(samples)
     for folds, fold in ((3, 4), (1, 1)):
-        with pytest.raises(DataError, match="leaves no patients") as caught:
+        with pytest.raises(DataError, match="no patients") as caught:
             mark_test_fold(samples, folds, fold)
         assert caught.value.code == "E304"

@@ -1,4 +1,4 @@
-"""Volumes with one label for each series, study or patient: read, and learnt from."""
+"""The `labelled_volumes` source: reading and training."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_series_that_is_no_volume_is_refused_or_counted(tmp_path: Path) -> Non
         make_source(tmp_path, table).list_samples({}, 0)
     assert SECRET not in str(refusal.value)
     (note,) = make_source(tmp_path, table, broken="skip").list_samples({}, 0).notes
-    assert note == "E341 1 of 7 slices left out: the series has a single slice"
+    assert note.startswith("E341 1 of 7 slices ")
 
 
 def test_a_volume_cannot_have_two_lines(tmp_path: Path) -> None:
@@ -106,7 +106,7 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         ({}, "accuracy"),
         ({"transfer": "head", "knowledge": {"use": "lda", "mirror": True}}, "auroc"),
         ({"task": "multilabel"}, "auroc"),
-        ({"task": "regression", "rounds": 8}, "r2"),
+        pytest.param({"task": "regression", "rounds": 8}, "r2", marks=pytest.mark.slow),
     ],
 )
 def test_twins_learn_from_whole_volumes(
@@ -118,6 +118,7 @@ def test_twins_learn_from_whole_volumes(
     assert ran.summary["mean"][metric] > 0.8
 
 
+@pytest.mark.slow
 def test_a_network_for_videos_takes_volumes(scenario: dict[str, Any], tmp_path: Path) -> None:
     file = write_scenario(tmp_path, scenario, model="torchvision.models.video:r3d_18")
     assert compile_plan(load_scenario(file)).layout.shapes[-2] == (2, 512)

@@ -1,4 +1,4 @@
-"""The image-domain model against a scanner in the projection domain (SCANNER_TWIN.md section 3)."""
+"""Compare the image-domain model with a projection-domain simulator."""
 
 import numpy as np
 import pytest
@@ -13,6 +13,7 @@ from tests.scanner import projection
 
 GEOMETRY = Geometry(views=500)
 KERNELS = ("soft", "standard", "bone")
+ONE_FAST_KERNEL = ["standard", *(pytest.param(k, marks=pytest.mark.slow) for k in ("soft", "bone"))]
 
 
 def protocol(kernel):
@@ -37,7 +38,7 @@ def check_local(kernel, side):
     assert linear.median().item() == pytest.approx(1, abs=0.085 if kernel == "bone" else 0.05)
 
 
-@pytest.mark.parametrize("kernel", KERNELS)
+@pytest.mark.parametrize("kernel", ONE_FAST_KERNEL)
 def test_local_noise_in_a_thorax_is_that_of_backprojected_rays(kernel):
     check_local(kernel, 96)
 
@@ -49,7 +50,7 @@ def test_local_noise_in_a_thorax_is_that_of_backprojected_rays_at_every_size(ker
     check_local(kernel, side)
 
 
-@pytest.mark.parametrize("kernel", KERNELS)
+@pytest.mark.parametrize("kernel", ONE_FAST_KERNEL)
 def test_radial_noise_power_has_the_shape_of_the_reference(kernel):
     side, pixel = 128, 0.7
     line = (torch.arange(side) - (side - 1) / 2) * pixel
@@ -97,8 +98,7 @@ def test_six_sectors_give_noise_the_direction_it_has_in_a_thorax():
     assert wrong[6] < wrong[1] / 2.5
 
 
-# Water 203 and 300 mm with a wall, kVp, mAs, kernel; photons, HU of the model and of XCIST: the
-# table of section 3.
+# Water 203 and 300 mm with a wall, kVp, mAs, kernel; photons, HU of the model and of XCIST.
 PUBLISHED = [
     (203, 120, 200, "soft", 5727, 13.2, 12.6),
     (203, 120, 200, "standard", 5727, 20.2, 19.2),

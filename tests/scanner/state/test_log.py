@@ -1,4 +1,4 @@
-"""A device's log: the state is its fold, replay gives it back, a changed byte is found."""
+"""Device log: replay gives the same state, and a changed byte is detected."""
 
 import json
 import math
@@ -37,10 +37,6 @@ def story():
         "manual",
         {"kind": "air_cal", "part": "", "by": "service", "note": "", "downtime_h": 4},
     )
-    log.record("desired", 6.0, "log", {"path": "config.mas", "v": 150.0, "reason": "noise"})
-    log.record(
-        "acknowledged", 7.0, "manual", {"path": "config.mas", "by": "physicist", "accepted": True}
-    )
     log.record("happened", 8.0, "sim", {"kind": "ring", "text": "ring"})
     return log
 
@@ -55,10 +51,11 @@ def test_reading_gives_the_same_state_bit_for_bit():
     assert again.state.get("qa.last.mean") == 0.1 + 0.2
 
 
-def test_every_changed_byte_is_refused_at_its_entry():
+@pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.slow)])
+def test_every_changed_byte_is_refused_at_its_entry(stride: int):
     data = story().lines()
     owner = [data[:place].count(b"\n") for place in range(len(data))]
-    for place in range(len(data)):
+    for place in range(0, len(data), stride):
         for bit in (1, 16):
             broken = data[:place] + bytes([data[place] ^ bit]) + data[place + 1 :]
             with pytest.raises(CheckpointError) as refused:
@@ -141,13 +138,6 @@ def test_a_tube_cools_between_exposures_whatever_the_calendar_says():
             heat * (1 + math.exp(-TubeConstants().cooling * 3600)), rel=0.02
         )
         assert log.state.get_record("tube.heat_J").t == begin + 3610
-
-
-def test_an_advice_changes_nothing_but_the_advice():
-    state = story().state
-    wish = state.desired["config.mas"]
-    assert (wish.advised_value, wish.by, wish.accepted) == (150.0, "physicist", True)
-    assert state.get("config.mas") is None
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,4 @@
-"""The embedded source: a balanced catalogue, real files per twin's scanner, made once and never
-half.
-"""
+"""The `synthetic_ct` source: balanced catalogue, DICOM files per scanner, atomic cache."""
 
 import shutil
 import subprocess
@@ -39,6 +37,12 @@ def dealt(source, seed=7):
 
     test = of(*range(3, source.patients))
     return {"ct-01": Shard(of(0), of(1), test), "ct-02": Shard(of(2), (), test)}
+
+
+@pytest.fixture(autouse=True)
+def one_renderer(monkeypatch):
+    """Start one process for the few patients of a test; the module's fixtures use all cores."""
+    monkeypatch.setattr(render, "count_usable_cores", lambda: 1)
 
 
 def prepared(source, seed=7, progress=lambda done, of: None):
@@ -158,7 +162,7 @@ def test_a_lost_series_comes_back_byte_for_byte_and_progress_is_told(tmp_path):
 def test_two_runs_at_once_make_one_good_cache(tmp_path):
     code = (
         "import sys\nfrom tests.synthetic.sources.test_thorax import *\n"
-        "source = Phantom(patients=4, slices=1, cache=sys.argv[1])\n"
+        "source = SyntheticCT(patients=4, slices=1, cache=sys.argv[1])\n"
         "print(source.read(prepared(source)['ct-01'].test).pixels.sum())"
     )
     command, home = [sys.executable, "-c", code, str(tmp_path)], Path(__file__).parents[3]
@@ -171,7 +175,7 @@ def test_two_runs_at_once_make_one_good_cache(tmp_path):
     assert len(list((tmp_path / "phantom").iterdir())) == 4
 
 
-def test_the_general_dicom_source_reads_the_phantom_too(source, shards):
+def test_the_general_dicom_source_reads_synthetic_ct_too(source, shards):
     general = Dicom(path=source.cache, label="kernel", size=128)
     catalogue = general.list_samples({}, 1)
     assert len(catalogue.samples) == 12
