@@ -41,7 +41,7 @@ DAYS_SHOWN = 30
 ARMS = {  # variant -> name and colour in the picture
     "no-twin": ("without a twin", "var(--bad)"),
     "no-twin-own-head": ("without a twin, last layer not shared", "var(--c5)"),
-    "base": ("with its twin", "var(--main)"),
+    "gossip": ("with its twin", "var(--main)"),
 }
 HEIGHT = 390  # pixels
 SHOWN_PATIENT = 11  # seed of a patient with little emphysema
@@ -90,7 +90,7 @@ def print_differences(study: Mapping[str, Sequence[Recovery]]) -> None:
     """Print the days that each variant takes longer than the twin, with a 95 % t interval."""
     for variant, runs in study.items():
         change = variant.partition("-")[0]
-        with_twin = study[change if change in ("dose", "replaced") else "base"]
+        with_twin = study[change if change in ("dose", "replaced") else "gossip"]
         days = [(run.days, other.days) for run, other in zip(runs, with_twin, strict=True)]
         if runs is with_twin or any(None in pair for pair in days):
             continue
@@ -130,7 +130,7 @@ def draw_errors(
     width: int,
 ) -> str:
     """Draw the error of every arm: its mean bold, its seeds thin; the days for the own curve."""
-    limit, top = study["base"][0].limit, 8.0
+    limit, top = study["gossip"][0].limit, 8.0
     corners = [(-DAYS_BEFORE, 0.0), (DAYS_SHOWN, top)]
     x, y, parts = draw_recovery_axes(corners, limit, title, width, HEIGHT)
     for row, (variant, (name, colour)) in enumerate(ARMS.items()):
@@ -177,7 +177,7 @@ def main() -> None:
     compare = ["compare", SCENARIO, "--seeds", ",".join(map(str, SEEDS)), "--out", out]
     if code := subprocess.run([sys.executable, "-m", "p2pftl", *compare], check=False).returncode:
         sys.exit(code)
-    variants = ("base", *load_scenario(SCENARIO).variants)
+    variants = ("gossip", *load_scenario(SCENARIO).variants)
     study = {variant: read_recoveries(out, variant) for variant in variants}
     print_table(study)
     print_differences(study)
