@@ -29,7 +29,13 @@ from p2pftl.scenario.load import (
     load_source_task,
     load_with_variants,
 )
-from p2pftl.scenario.methods import METHODS, describe_method, find_method, identify_method
+from p2pftl.scenario.methods import (
+    METHODS,
+    describe_method,
+    find_method,
+    identify_method,
+    keeps_method,
+)
 from p2pftl.scenario.parsing.overrides import apply_overrides
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.schema import NAME_PATTERN, Scenario
@@ -193,10 +199,12 @@ def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Varian
     for name in chosen:
         find_method(name, "--methods")
     original = load_first_point(file, settings, ())
+    document = apply_overrides(read_document(file), settings)
     variants = []
     for name in chosen:
+        own = [text for text in settings if keeps_method(text, name)]
         scenario = _prepare_cell_scenario(
-            load_scenario(file, settings, method=name), file, settings
+            load_scenario(file, own, method=name, document=document), file, settings
         )
         caveats = tuple(_list_changed_conditions(original, scenario))
         variants.append(Variant(name, scenario, _describe(scenario), caveats=caveats))

@@ -73,7 +73,8 @@ def load_scenario(
             problem = "a variant and a method are both given"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="keep one of them")
         base, _ = split_variants(apply_overrides(document or read_document(path), overrides))
-        switched = switch_method(base, method, f"method {method}", overrides)
+        changes = Document({"method": method}, {(): f"method {method}"}, {})
+        switched = _apply_variant(base, method, changes, overrides, is_chosen=True)
         return _check_variant(switched, path, "method", method, skip_source_task=skip_source_task)
     scenario, variants = load_with_variants(
         path, overrides, variant=variant, skip_source_task=skip_source_task, document=document
@@ -109,9 +110,7 @@ def load_with_variants(
             fix="divide them among several scenarios",
         )
     documents = {
-        name: _apply_variant(
-            base, name, part, overrides if name == variant else select_overrides(overrides, part)
-        )
+        name: _apply_variant(base, name, part, overrides, is_chosen=name == variant)
         for name, part in changes.items()
     }
     scenario = _check_scenario(document, path, skip_source_task=skip_source_task)
@@ -165,8 +164,9 @@ def load_kernels(path: Path) -> dict[str, Kernel]:
 
 
 def _apply_variant(
-    document: Document, name: str, changes: Document, overrides: Sequence[str]
+    document: Document, name: str, changes: Document, overrides: Sequence[str], *, is_chosen: bool
 ) -> Document:
+    """Apply a variant, then the overrides: all if it is the chosen one, else those that keep it."""
     if not isinstance(changes.value, dict):
         raise ScenarioError(
             codes.WRONG_TYPE,
@@ -182,11 +182,12 @@ def _apply_variant(
                 where=changes.place((key,), key=True),
                 fix="remove it",
             )
+    had_cloud = expand_method(document).value.get("cloud") is not None
     if (method := changes.value.get("method")) is not None:
         document = switch_method(document, method, changes.place(("method",)))
-        # what replaces a key of the scenario's own method must not undo that of the variant
-        overrides = [text for text in overrides if keeps_method(text, method)]
-    had_cloud = expand_method(document).value.get("cloud") is not None
+    if not is_chosen:
+        overrides = select_overrides(overrides, changes)
+        overrides = [text for text in overrides if method is None or keeps_method(text, method)]
     changed = expand_method(apply_overrides(merge_variant(document, changes), overrides))
     return drop_cloud_incidents(changed) if had_cloud else changed
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.scenario.parsing.overrides import (
-    apply_overrides,
-    drop_cloud_incidents,
     remove_value,
     set_value,
 )
@@ -161,35 +159,24 @@ def identify_method(values: Mapping[str, Any]) -> str:
     return max(matches, key=lambda name: len(METHODS[name].keys), default=fallback)
 
 
-def switch_method(
-    document: Document, name: Any, place: str, overrides: Sequence[str] = ()
-) -> Document:
+def switch_method(document: Document, name: Any, place: str) -> Document:
     """Replace the method of a scenario, and keep the conditions that methods share.
 
     Data, model, head, training and links stay. Keys of the former method go, and so do keys that
     have no meaning for the new one.
 
     Args:
-        document: the scenario
-        name: the new method
-        place: what asks for it, for error messages
-        overrides: changes as KEY=VALUE; those that configure a policy of the new method, such as
-            `cloud.every=2`, are applied again
+        place: what asks for the new method, for error messages
 
     Raises:
         ScenarioError: E126 if there is no such method
     """
     method = find_method(name, place)
     document = expand_method(document)
-    had_cloud = document.value.get("cloud") is not None
     if identify_method(document.value) != name:
         for path in list(_list_replaced_keys(document.value, method)):
             document = remove_value(document, path)
-    document = expand_method(_set_preset(document, ("method",), name, place))
-    sections = tuple(f"{key}." for key in method.keys)
-    again = [text for text in overrides if text.startswith(sections) and keeps_method(text, name)]
-    document = apply_overrides(document, again)
-    return drop_cloud_incidents(document) if had_cloud else document
+    return _set_preset(document, ("method",), name, place)
 
 
 def keeps_method(override: str, name: str) -> bool:
@@ -198,7 +185,7 @@ def keeps_method(override: str, name: str) -> bool:
     keys = METHODS[name].keys
     if section in ("method", "pooled", *keys.keys() - {"training"}):
         return key not in ("", "use") and keys.get(section) not in (None, "none")
-    return METHODS[name].gossips or section not in _GOSSIP_ONLY_KEYS
+    return section not in (*DEFINING_KEYS, *_GOSSIP_ONLY_KEYS)
 
 
 def describe_method(values: Mapping[str, Any]) -> str:
@@ -217,8 +204,8 @@ def describe_overridden_method(values: Mapping[str, Any]) -> str:
     keys = [key for key in DEFINING_KEYS if presets[0].get(key) != presets[1].get(key)]
     given = ", ".join(_format_key(values, key) for key in keys or ["cloud"])
     return (
-        f"method: {name} is overridden by {given}, so this is {actual}; the option --method {name}"
-        " replaces such keys"
+        f"method: {name} is overridden by {given}, so this is {actual}; remove such keys, or"
+        " replace those of the file with the option --method"
     )
 
 

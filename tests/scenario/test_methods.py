@@ -126,6 +126,17 @@ def test_no_setting_makes_a_row_another_method_than_its_name(tmp_path: Path, set
         assert identify_method(dump_method(row.scenario)) == row.name
 
 
+def test_settings_win_over_the_method_of_a_single_run(tmp_path: Path) -> None:
+    incidents = [{"kind": "outage", "twin": name, "at": 1} for name in ("cloud", "ct-01", "ct-02")]
+    file = write(
+        tmp_path, method="fedavg", incidents=incidents, variants={"v": {"method": "local"}}
+    )
+    for choice in ({"method": "local"}, {"variant": "v"}):
+        scenario = load_scenario(file, ["partners=all", "incidents.1.at=9"], **choice)
+        assert name_policies(scenario) == ("all", None)
+        assert [(each.twin, each.at) for each in scenario.incidents] == [("ct-01", 9), ("ct-02", 1)]
+
+
 def test_a_method_that_changes_shared_conditions_is_marked(tmp_path: Path) -> None:
     file = write(tmp_path, transfer="head", training={"optimizer": "adam"})
     rows = load_methods(file, (), "fedavg,fedprox,scaffold")
