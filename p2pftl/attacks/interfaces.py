@@ -107,7 +107,8 @@ class ScriptedAttack:
 
     Attributes:
         attack: the attack that they make
-        twins: names of the twins that attack at: virtual time at which they begin, seconds
+        twins: names of the twins that attack
+        at: virtual time at which they begin, seconds
         until: virtual time at which they stop, seconds; null: never
     """
 

@@ -102,7 +102,7 @@ class Endpoint:
 
         Args:
             mailbox: mailbox of the receiver
-            message: the message that arrived
+            envelope: the message that arrived
             t: time of arrival, virtual s
             check: raises MessageError for an update that the receiver cannot use
             round: round of the receiver

@@ -91,8 +91,8 @@ def describe_topology_audit(plain: Mapping[str, Any], secure: Mapping[str, Any])
         names = _list_names(secure["without_sum"])
         with_secure_aggregation = f"not possible, no sum of {secure['k']} neighbours for {names}"
     return [
-        f"without secure_aggregation: {describe_exposure(plain)}",
-        f"with secure_aggregation: {with_secure_aggregation}",
+        f"without secure aggregation: {describe_exposure(plain)}",
+        f"with secure aggregation: {with_secure_aggregation}",
         f"it assumes all neighbours as partners, Metropolis weights, {ASSUMPTIONS}",
     ]
 

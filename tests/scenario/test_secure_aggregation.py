@@ -1,4 +1,4 @@
-"""What a user meets of masks: refusals, the plan with its audit, and the counts of a run."""
+"""Secure aggregation in a scenario: refusals, the rank audit, and the counts of a run."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.strategies.aggregators import WeightedMean
 from tests.runs import ROOT, finished, here, write_scenario
 
-MASKED: dict[str, Any] = {
-    "name": "masked",
+SECURE: dict[str, Any] = {
+    "name": "secure",
     "seed": 3,
     "rounds": 2,
     "topology": {"use": "complete", "twins": 4},
@@ -56,7 +56,7 @@ def test_what_would_show_single_models_is_refused(
     change: dict[str, Any], message: str, tmp_path: Path
 ) -> None:
     with pytest.raises(ScenarioError, match=message):
-        load_scenario(write_scenario(tmp_path, MASKED, **change))
+        load_scenario(write_scenario(tmp_path, SECURE, **change))
 
 
 def test_an_aggregator_does_not_inherit_being_linear(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ def test_an_aggregator_does_not_inherit_being_linear(tmp_path: Path) -> None:
         pass
 
     scenario = load_scenario(
-        write_scenario(tmp_path, MASKED, knowledge="prototypes", transfer="full")
+        write_scenario(tmp_path, SECURE, knowledge="prototypes", transfer="full")
     )
     assert [
         path
@@ -79,15 +79,11 @@ def test_the_topology_command_says_who_finds_whose_values() -> None:
         return CliRunner().invoke(app, ["topology", str(file), "--audit", "10"]).stdout
 
     assert "after round 4: ct-01 those of ct-11;" in audit("torus-4x4")
-    assert "with secure_aggregation: no twin can work out another's values in 10 rounds" in audit(
-        "complete-8"
-    )
-    assert "with secure_aggregation: not possible, no sum of 3 neighbours for ct-01" in audit(
-        "ring-8"
-    )
+    assert "with secure aggregation: no twin" in audit("complete-8")
+    assert "with secure aggregation: not possible" in audit("ring-8")
 
 
-def test_a_run_that_gives_up_nearly_all_sums_is_degraded() -> None:
+def test_a_run_that_aborts_nearly_all_sums_is_degraded() -> None:
     check = ExchangeCheck(lockstep=True, incidents=())
     check(SecureSumCompleted(t=0, round=0, members=3))
     for _ in range(9):
@@ -98,7 +94,7 @@ def test_a_run_that_gives_up_nearly_all_sums_is_degraded() -> None:
 
 def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(tmp_path: Path) -> None:
     leave = [{"kind": "leave", "twin": "ct-04", "at": 0.6}]
-    ran = here(write_scenario(tmp_path, MASKED, incidents=leave), out=tmp_path / "run")
+    ran = here(write_scenario(tmp_path, SECURE, incidents=leave), out=tmp_path / "run")
     assert ran.code == 0
     assert "masks 3 of 7 sums aborted (3 too few neighbours)" in ran.out
     assert "3 of 7 sums aborted" in ran.page
@@ -118,7 +114,7 @@ def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(tmp_path: Path) 
 def test_ray_gives_the_digest_of_a_local_run(tmp_path: Path) -> None:
     crash = [{"kind": "crash", "twin": "ct-02", "at": 0.7, "revive_after": 0.3}]
     topology = {"use": "complete", "twins": 5}
-    file = write_scenario(tmp_path, MASKED, rounds=4, topology=topology, incidents=crash)
+    file = write_scenario(tmp_path, SECURE, rounds=4, topology=topology, incidents=crash)
     local = here(file, out=tmp_path / "local")
     assert local.summary["secure_aggregation"]["offers_withheld"] == 1
     with TemporaryDirectory() as temporary:

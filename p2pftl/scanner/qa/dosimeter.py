@@ -37,7 +37,6 @@ def estimate_tube_output(measured: Sequence[float], expected: Sequence[float]) -
     Args:
         measured: measured noise of each day, HU, oldest first
         expected: expected noise of each day, HU, oldest first
-        noise_scatter: day-to-day standard deviation of ln(noise)
     """
     log_ratios = [
         math.log(wanted / seen)
