@@ -407,7 +407,7 @@ class RunState:
         row.activity = "merged"
         row.partners = tuple(sorted(name for name in event.weights if name != event.twin))
         row.staleness = event.staleness
-        has_rule = self.robustness.get("stands") and event.twin not in self.attackers
+        has_rule = self.robustness.get("tolerates") and event.twin not in self.attackers
         if has_rule and event.weights and not any(event.weights.values()):
             self.accepted_nobody[event.twin] += 1
             if self.accepted_nobody[event.twin] == 1:

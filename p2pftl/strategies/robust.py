@@ -36,14 +36,14 @@ class RobustAggregator(Aggregator):
 
     Attributes:
         attackers: number of attackers among a twin's neighbours that the rule must stand
-        stands_more: whether it stands as many attackers as the neighbours allow, whatever
+        tolerates_more: whether it tolerates as many attackers as the neighbours allow, whatever
             `attackers` says
         trusts_own_model: whether the first input has a part of its own; a cloud has no such model
     """
 
     attackers: Annotated[int, Interval(ge=0, le=10_000)] = 1
 
-    stands_more: ClassVar[bool] = False
+    tolerates_more: ClassVar[bool] = False
     trusts_own_model: ClassVar[bool] = False
 
     def count_needed_neighbours(self, attackers: int) -> int:
@@ -55,9 +55,9 @@ class RobustAggregator(Aggregator):
         return sum(self.count_needed_neighbours(f) <= neighbours for f in range(neighbours + 1)) - 1
 
     def count_tolerated_attackers(self, neighbours: int) -> int:
-        """Return how many attackers among so many neighbours the rule stands as it is set."""
+        """Return how many attackers among so many neighbours the rule tolerates as it is set."""
         possible = max(0, self.count_possible_attackers(neighbours))
-        return possible if self.stands_more else min(self.attackers, possible)
+        return possible if self.tolerates_more else min(self.attackers, possible)
 
     def discount_attackers(self, refused: int) -> RobustAggregator:
         """Return the rule for the updates that remain after the update filter refused some."""
@@ -94,7 +94,7 @@ class RobustAggregator(Aggregator):
 class CoordinateMedian(RobustAggregator):
     """Coordinate-wise median (Yin et al. 2018)."""
 
-    stands_more: ClassVar[bool] = True
+    tolerates_more: ClassVar[bool] = True
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
         return trim_coordinates(models, (len(models) - 1) // 2)
@@ -145,7 +145,7 @@ class GeometricMedian(RobustAggregator):
 
     iterations: Iterations = 8
 
-    stands_more: ClassVar[bool] = True
+    tolerates_more: ClassVar[bool] = True
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
         point, shares = CoordinateMedian().combine(models, weights)
@@ -167,7 +167,7 @@ class CentredClipping(RobustAggregator):
     radius: Annotated[float, Gt(0)] | None = None
     iterations: Iterations = 1
 
-    stands_more: ClassVar[bool] = True
+    tolerates_more: ClassVar[bool] = True
     trusts_own_model: ClassVar[bool] = True
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:

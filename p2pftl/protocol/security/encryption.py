@@ -77,7 +77,7 @@ class MessageCipher:
                 _PAYLOAD_NONCE, message.payload.data, None, payload.data
             )
         except (InvalidTag, ValueError, struct.error):
-            raise MessageError(codes.DECRYPTION_FAILED, "its seal is broken") from None
+            raise MessageError(codes.DECRYPTION_FAILED, "it cannot be decrypted") from None
         signed = content[_ENCRYPTED_PREFIX.size :]
         payload.flags.writeable = False
         return Message(signed[length:], payload, signed[:length])

@@ -105,8 +105,8 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
     )
     if attacks := narrative.describe_attacks(report.facts, history.last_state.suspicion.suspects):
         lead += make_tag("p", escape_text(attacks), class_="lead")
-    if stands := history.last_state.robustness.get("stands"):
-        text = f"Merging: {'; '.join(stands)}. That bounds their harm, and does not remove it."
+    if tolerated := history.last_state.robustness.get("tolerates"):
+        text = f"Merging: {'; '.join(tolerated)}. That bounds their harm, and does not remove it."
         lead += make_tag("p", escape_text(text), class_="note")
     for warning in history.last_state.list_robustness_warnings():
         lead += make_tag("p", escape_text(f"{warning}."), class_="warning")

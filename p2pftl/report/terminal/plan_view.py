@@ -125,8 +125,8 @@ def _build_plan_overview(
     if "attacks" in facts:
         lines = (*facts["attack_script"], "mean scores are those of the other twins")
         grid.add_row("attacks", Text("\n".join(lines)))
-    if stands := facts.get("robustness", {}).get("stands"):
-        grid.add_row("robust", Text("\n".join(stands)))
+    if tolerated := facts.get("robustness", {}).get("tolerates"):
+        grid.add_row("robust", Text("\n".join(tolerated)))
     predicted = facts["predicted"]
     size = "of up to" if "secure_aggregation" in facts else "of"
     grid.add_row(

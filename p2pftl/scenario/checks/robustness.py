@@ -57,19 +57,23 @@ def find_rule_mistakes(scenario: Scenario, topology: Topology) -> Iterator[Mista
 def describe_robustness(scenario: Scenario, topology: Topology) -> dict[str, Any]:
     """Return the fact `robustness` of a plan, none without attacks and robust rules.
 
-    It has the sentences `stands`, what the rules stand, and `warnings`, where that is too little.
+    It has the sentences `tolerates`, on the tolerated attackers, and `warnings`, where that is too
+    little.
     """
     rule, cloud_rule = _get_gossip_rule(scenario), _get_cloud_rule(scenario)
     if not (rule or cloud_rule or scenario.attacks):
         return {}
     rounds, twins = _list_senders(scenario, topology), topology.names
-    stands, warnings = [], [*_warn_of_attackers(scenario, rounds), *_warn_of_cut(scenario, rounds)]
+    tolerated, warnings = (
+        [],
+        [*_warn_of_attackers(scenario, rounds), *_warn_of_cut(scenario, rounds)],
+    )
     if rule:
         fewest = {name: min(len(senders[name]) for senders in rounds) for name in twins}
         for count in sorted(set(fewest.values())):
             names = [name for name in twins if fewest[name] == count]
             who = "every twin" if len(names) == len(twins) else join_names(names)
-            stands.append(f"{_describe_tolerance(rule, count, 0)} ({who})")
+            tolerated.append(f"{_describe_tolerance(rule, count, 0)} ({who})")
         warnings += _warn_of_absences(scenario, rule, rounds)
         if scenario.knowledge:
             warnings.append(
@@ -77,10 +81,10 @@ def describe_robustness(scenario: Scenario, topology: Topology) -> dict[str, Any
                 " out"
             )
     if cloud_rule:
-        stands.append(f"{_describe_tolerance(cloud_rule, len(twins) - 1, 1)} (cloud)")
+        tolerated.append(f"{_describe_tolerance(cloud_rule, len(twins) - 1, 1)} (cloud)")
     warnings += _warn_of_cloud(scenario, len(twins))
     warnings += _warn_of_false_rounds(scenario)
-    return {"robustness": {"stands": stands, "warnings": warnings}}
+    return {"robustness": {"tolerates": tolerated, "warnings": warnings}}
 
 
 def _get_gossip_rule(scenario: Scenario) -> RobustAggregator | None:
@@ -127,7 +131,7 @@ def _describe_inputs(neighbours: int, uploads: int) -> str:
 def _describe_tolerance(rule: object, neighbours: int, uploads: int) -> str:
     attackers = _count_tolerated(rule, neighbours)
     count = format_count(attackers, "attacker") if attackers else "no attacker"
-    return f"{get_policy_name(rule)} stands {count} of {_describe_inputs(neighbours, uploads)}"
+    return f"{get_policy_name(rule)} tolerates {count} of {_describe_inputs(neighbours, uploads)}"
 
 
 def _describe_shortage(rule: RobustAggregator, neighbours: int, uploads: int) -> str:
@@ -156,7 +160,7 @@ def _warn_of_attackers(scenario: Scenario, rounds: Iterable[Senders]) -> Iterato
         if not isinstance(rule, RobustAggregator):
             heard = f"{count} of {_describe_inputs(neighbours, 0)}"
             there = f"there {'is' if count == 1 else 'are'} {heard}"
-            claim = f"{get_policy_name(rule)} is not known to stand attackers, and {there}"
+            claim = f"{get_policy_name(rule)} is not known to tolerate attackers, and {there}"
         yield f"{codes.NOT_ROBUST} {claim}: the attacks may ruin {join_names(names)}"
 
 
@@ -193,7 +197,7 @@ def _warn_of_cloud(scenario: Scenario, twins: int) -> Iterator[str]:
     elif not rule and (attackers or _get_gossip_rule(scenario)):
         yield (
             f"{codes.NOT_ROBUST} the cloud's {get_policy_name(scenario.cloud.coordinator)} is not"
-            " known to stand"
+            " known to tolerate"
             " attackers, and its answer replaces every model: use cloud: robust"
         )
 
