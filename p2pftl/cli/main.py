@@ -394,7 +394,7 @@ def new(
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite NAME.yaml.")] = False,
 ) -> int:
-    """Write a commented starter scenario."""
+    """Write a starter scenario, for synthetic CT or for a folder of your images."""
     from p2pftl.scenario.template import write_starter
 
     starter = write_starter(name, data=data, force=force)
@@ -404,7 +404,10 @@ def new(
     print_text(f"wrote {path}" + (f" and {starter.table}" if starter.table else ""))
     if starter.todo:
         print_text(f"to do: {starter.todo}")
+    if starter.note:
+        print_text(f"note: {starter.note}")
     print_text(f"next: p2pftl plan {path}, then p2pftl run {path}")
+    print_text(f"or:   p2pftl compare {path} --methods gossip,fedavg,local,pooled")
     return 0
 
 

@@ -1,8 +1,10 @@
 # A p2pftl scenario. Check it:  p2pftl validate NAME.yaml     See what it would do:  p2pftl plan NAME.yaml
 # Run it:  p2pftl run NAME.yaml     Change a key for one run:  p2pftl run NAME.yaml --set rounds=20
+# Compare methods:  p2pftl compare NAME.yaml --methods gossip,fedavg,local,pooled
 name: NAME
 seed: 7                       # seed of all random numbers: the same seed gives the same result
 rounds: 10                    # in each round, every twin trains, sends its model and merges others
+method: gossip                # no server; also fedavg, fedprox, scaffold, clustered, hybrid, local, pooled
 
 topology: {use: ring, twins: 8}           # the twins are ct-01 to ct-08; also complete, star, grid, regular, clusters, file ...
 
@@ -17,12 +19,10 @@ model: {backbone: compact, weights: null} # also squeezenet1_1_linear, mobilenet
 training:                                 # local training in each round; `epochs: 1` can stand for `steps`
   {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 
-transfer: full                # trained and shared layers; also head, gradual_unfreezing, fedper, fedrep, fedbn, fedprox
-aggregator: weighted_mean     # how a twin merges received models; also age_weighted, push_sum
-partners: all                 # neighbours that a twin sends its model to; also random, one_peer_exponential, epidemic, none
+# transfer: head              # trained and shared layers; also full (default), gradual_unfreezing, fedper, fedrep, fedbn
+# aggregator: push_sum        # how a twin merges received models; also weighted_mean (default), median, krum
+# partners: {use: random, k: 1}           # send to one neighbour in a round, not to all
 pace: {use: synchronous, deadline: 5}     # wait at most 5 virtual seconds for the neighbours; also asynchronous
-
-# cloud: {use: fedavg, every: 5}          # an optional server that merges all models every fifth round
 
 links: {latency: 0.05, bandwidth: 1e7, loss: 0.0}         # seconds, bytes per second, share of messages lost
 
@@ -41,5 +41,3 @@ incidents:                    # events that disturb the run; times in virtual se
   # - {kind: hu_drift, twin: ct-08, day: 2, rate: 3}      # device days; needs arrivals to be seen in images
 
 local_baseline: true          # also train every twin on its own data only, and report the difference
-# variants:                   # changes of this scenario, by name: p2pftl run FILE --variant local
-#   local: {partners: none}

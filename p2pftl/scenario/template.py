@@ -42,6 +42,10 @@ _SIZES: dict[str, dict[str, object]] = {
 _BLOCK_HINT = """\
   # Every picture counts as a patient. If patients have several, scores are too good without:
   # block: 8                    # eight neighbouring files count as one patient"""
+_PATIENTS_NOTE = (
+    "every picture counts as a patient; if patients have several, scores will be too high until"
+    " you set data.block or name them in data.manifest"
+)
 _SLICE_LEARNING = """\
 # A small network, trained from scratch. Pretrained: {backbone: resnet18, weights: IMAGENET1K_V1}
 model: {backbone: compact, weights: null}
@@ -73,12 +77,14 @@ class Starter:
         found: what the data folder holds, "" without one
         table: the table of labels or masks that was written beside it, if any
         todo: what the user must add before it can run, "" if nothing
+        note: an assumption that the user should check, "" if there is none
     """
 
     path: Path
     found: str = ""
     table: Path | None = None
     todo: str = ""
+    note: str = ""
 
 
 def write_starter(target: str, *, data: Path | None = None, force: bool = False) -> Starter:
@@ -116,7 +122,10 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
         _check_is_free(table, force)
         _write_text(table, _render_table(found), mode=0o600)  # its paths can name patients
     _write_text(path, _render_scenario(path, found, table))
-    return Starter(path, found.found, table if found.table else None, _find_todo(found, table))
+    note = _PATIENTS_NOTE if found.use == "images" and not found.has_patients else ""
+    return Starter(
+        path, found.found, table if found.table else None, _find_todo(found, table), note
+    )
 
 
 def _find_todo(data: RecognisedData, table: Path) -> str:
