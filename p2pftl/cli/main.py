@@ -28,6 +28,7 @@ from p2pftl.cli import audit, compare, figures, keys, models
 from p2pftl.cli.compare import ADVANCED, Executor
 from p2pftl.cli.scanner import commands as twin
 from p2pftl.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.optional import suggest_install
 from p2pftl.policy_files import locate_own_error
 from p2pftl.terminal_text import escape_control_characters, format_count, print_text
 
@@ -109,6 +110,10 @@ class ErrorHandlingGroup(TyperGroup):
                 _close_stdout()
                 reason = f"cannot write: {os.strerror(error.errno)}"
                 _print_error(str(CheckpointError(codes.DISK_FULL, reason, fix="free some space")))
+                raise typer.Exit(2) from None
+            if command := suggest_install(error):  # such as an import inside a user's function
+                reason = "a package is not installed"
+                _print_error(str(UsageError(codes.USER_CODE_NOT_LOADED, reason, fix=command)))
                 raise typer.Exit(2) from None
             _print_error(_log_unexpected_error(error))
             raise typer.Exit(1) from None

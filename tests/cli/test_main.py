@@ -221,6 +221,7 @@ def fail(how: str) -> int:
         "interrupt": KeyboardInterrupt(),
         "pipe": BrokenPipeError(errno.EPIPE, "x"),
         "patient": ValueError("PATIENT NAME"),
+        "import": ModuleNotFoundError(name="sklearn"),
     }[how]
 
 
@@ -256,6 +257,13 @@ def test_a_surprise_is_one_line_and_a_log_without_what_it_said(
     assert "builtins.ValueError" in log.read_text()
     assert "PATIENT" not in log.read_text() + result.stderr
     assert log.stat().st_mode & 0o077 == 0
+
+
+def test_a_missing_package_is_reported_with_its_install_command() -> None:
+    result = CliRunner().invoke(fails, ["fail", "import"])
+    assert result.exit_code == 2
+    assert result.stderr.startswith("E139")
+    assert "pip install scikit-learn" in result.stderr
 
 
 def test_debugging_shows_everything(monkeypatch: pytest.MonkeyPatch) -> None:
