@@ -34,10 +34,9 @@ from p2pftl.scenario.methods import (
     describe_method,
     find_method,
     identify_method,
-    keeps_method,
 )
-from p2pftl.scenario.parsing.overrides import apply_overrides
-from p2pftl.scenario.parsing.yaml_text import read_document
+from p2pftl.scenario.parsing.overrides import apply_overrides, set_value
+from p2pftl.scenario.parsing.yaml_text import Document, read_document
 from p2pftl.scenario.schema import NAME_PATTERN, Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
 
@@ -198,14 +197,13 @@ def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Varian
     chosen = list(dict.fromkeys(part.strip() for part in names.split(",")))
     for name in chosen:
         find_method(name, "--methods")
-    original = load_first_point(file, settings, ())
-    document = apply_overrides(read_document(file), settings)
+    changes = Document({name: {"method": name} for name in chosen}, {(): "--methods"}, {})
+    document = set_value(read_document(file), ("variants",), changes, "--methods")
+    settings = [text for text in settings if not text.startswith("variants")]
+    original, switched = load_with_variants(file, settings, document=document)
     variants = []
     for name in chosen:
-        own = [text for text in settings if keeps_method(text, name)]
-        scenario = _prepare_cell_scenario(
-            load_scenario(file, own, method=name, document=document), file, settings
-        )
+        scenario = _prepare_cell_scenario(switched[name], file, settings)
         caveats = tuple(_list_changed_conditions(original, scenario))
         variants.append(Variant(name, scenario, _describe(scenario), caveats=caveats))
     return variants

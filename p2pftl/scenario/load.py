@@ -21,7 +21,7 @@ from p2pftl.scenario.checks.consistency import (
     find_contradictions,
 )
 from p2pftl.scenario.checks.source_task import find_source_conflicts, prepare_source_scenario
-from p2pftl.scenario.methods import expand_method, keeps_method, switch_method
+from p2pftl.scenario.methods import apply_within_method, expand_method, switch_method
 from p2pftl.scenario.parsing.dataclass_forms import Section, fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error, make_scenario_error
 from p2pftl.scenario.parsing.overrides import (
@@ -185,10 +185,9 @@ def _apply_variant(
     had_cloud = expand_method(document).value.get("cloud") is not None
     if (method := changes.value.get("method")) is not None:
         document = switch_method(document, method, changes.place(("method",)))
-    if not is_chosen:
-        overrides = select_overrides(overrides, changes)
-        overrides = [text for text in overrides if method is None or keeps_method(text, method)]
-    changed = expand_method(apply_overrides(merge_variant(document, changes), overrides))
+    apply = apply_overrides if is_chosen or method is None else apply_within_method
+    overrides = overrides if is_chosen else select_overrides(overrides, changes)
+    changed = expand_method(apply(merge_variant(document, changes), overrides))
     return drop_cloud_incidents(changed) if had_cloud else changed
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.scenario.parsing.overrides import (
+    apply_overrides,
     remove_value,
     set_value,
 )
@@ -179,13 +180,28 @@ def switch_method(document: Document, name: Any, place: str) -> Document:
     return _set_preset(document, ("method",), name, place)
 
 
-def keeps_method(override: str, name: str) -> bool:
-    """Return whether a change such as "cloud.every=2" leaves a scenario's method `name` intact."""
-    section, _, key = override.partition("=")[0].strip().partition(".")
-    keys = METHODS[name].keys
-    if section in ("method", "pooled", *keys.keys() - {"training"}):
-        return key not in ("", "use") and keys.get(section) not in (None, "none")
-    return section not in (*DEFINING_KEYS, *_GOSSIP_ONLY_KEYS)
+def apply_within_method(document: Document, overrides: Sequence[str]) -> Document:
+    """Apply those changes, given as KEY=VALUE, that leave the method of a scenario as it is.
+
+    So one setting can serve all methods of a comparison: `cloud.every=2` is skipped where there is
+    no cloud, and `partners=all` does not turn FedAvg into gossip.
+    """
+    document = expand_method(document)
+    name = identify_method(document.value)
+    gossips = _get_name(document.value["partners"]) != "none"
+    for text in overrides:
+        section, _, key = text.partition("=")[0].strip().partition(".")
+        is_off = _get_name(document.value.get(section)) in (None, "none")
+        if (
+            section == "method"
+            or (section in _GOSSIP_ONLY_KEYS and not gossips)
+            or (section in POLICY_KEYS and key not in ("", "use") and is_off)
+        ):
+            continue
+        changed = expand_method(apply_overrides(document, [text]))
+        if identify_method(changed.value) == name:
+            document = changed
+    return document
 
 
 def describe_method(values: Mapping[str, Any]) -> str:

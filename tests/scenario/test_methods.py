@@ -126,6 +126,13 @@ def test_no_setting_makes_a_row_another_method_than_its_name(tmp_path: Path, set
         assert identify_method(dump_method(row.scenario)) == row.name
 
 
+def test_a_setting_reaches_every_method_that_has_its_policy(tmp_path: Path) -> None:
+    variants = {"lda": {"method": "fedavg", "knowledge": "lda"}, "local": {"method": "local"}}
+    file = write(tmp_path, knowledge="lda", variants=variants)
+    rows = load_variants(file, ["knowledge.shrink=0.25"])
+    assert [row.scenario.knowledge.shrink for row in rows] == [0.25] * 3
+
+
 def test_settings_win_over_the_method_of_a_single_run(tmp_path: Path) -> None:
     incidents = [{"kind": "outage", "twin": name, "at": 1} for name in ("cloud", "ct-01", "ct-02")]
     file = write(
