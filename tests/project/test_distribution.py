@@ -116,11 +116,14 @@ def test_the_tutorial_runs_from_the_package(dist: Path, tmp_path: Path, pattern:
         write_pictures(tmp_path / "pictures" / name, 60, name == "spot")
         write_pictures(tmp_path / "new" / name, 2, name == "spot")
     for line in re.findall(r"^p2pftl (.*)$", (ROOT / "docs/tutorial.md").read_text(), re.MULTILINE):
-        shorter = " --executor local --set data.size=32" if line.startswith("run") else ""
+        shorter = (
+            " --executor local --set data.size=32" if line.startswith(("run", "compare")) else ""
+        )
         run_program(program, *shlex.split(line + shorter), folder=tmp_path)
     answers = list(csv.DictReader((tmp_path / "answers.csv").read_text().splitlines()))
     assert [row["prediction"] for row in answers] == ["plain", "plain", "spot", "spot"]
     assert (tmp_path / "runs/unequal/report.html").is_file()
+    assert "fedavg" in (tmp_path / "runs/methods/summary.md").read_text()
 
 
 def list_keys(schema: object) -> Iterator[str]:

@@ -139,6 +139,7 @@ SLOW_PAGES = (
     "docs/privacy.md",
     "docs/resuming.md",
 )
+REAL_CT = ("docs/real-ct.md", "Gossip and a server on real CT")
 LONG = "scenarios/seeds/"
 BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
 
@@ -650,13 +651,14 @@ def test_pictures_are_small_and_whole() -> None:
     assert 20_000 < os.path.getsize(ROOT / "docs/report.png") < 300_000
 
 
-def test_figures_of_the_readme_come_with_their_command_and_kind_of_data() -> None:
-    measured = dict(
-        re.findall(
-            r"<!-- measured: ([\w-]+) -->\n(.*?)<!-- /measured -->", text_of("README.md"), re.DOTALL
-        )
-    )
-    assert measured.keys() == {"quickstart", "real-covid"}
-    assert "synthetic" in measured["quickstart"]
-    assert "`make run`" in measured["quickstart"]
-    assert "`p2pftl run scenarios/real-covid.yaml`" in measured["real-covid"]
+def test_the_readme_is_short() -> None:
+    assert len(text_of("README.md").split()) <= 700
+
+
+def test_figures_of_the_readme_are_those_of_the_results_page() -> None:
+    page = {row[0].partition(":")[0]: row[1:3] for row in rows(section(*REAL_CT))}
+    shown = re.findall(r"^\| ([\w -]+) \| ([\d.]+) % \| ([\d.]+) % \|$", text_of("README.md"), re.M)
+    variants = {"gossip": "`gossip-lda`", "FedAvg": "`server`", "local-only baseline": "`local`"}
+    assert [name for name, *_ in shown] == list(variants)
+    for name, *figures in shown:
+        assert figures == [re.split("[ ,]", cell)[0] for cell in page[variants[name]]]
