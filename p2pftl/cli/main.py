@@ -16,7 +16,6 @@ import tempfile
 import traceback
 from contextlib import suppress
 from dataclasses import replace
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -51,13 +50,6 @@ def _parse_duration(text: str) -> float:
     if seconds <= 0:
         raise typer.BadParameter(f"{text} is no time; for example 3h50m, 90m or 45s")
     return seconds
-
-
-class RayStart(StrEnum):
-    """How a Ray cluster is started on this machine."""
-
-    fast = "fast"
-    plain = "plain"
 
 
 class ErrorHandlingGroup(TyperGroup):
@@ -170,12 +162,6 @@ def run(
         str | None,
         typer.Option(envvar="RAY_ADDRESS", help="Use this Ray cluster.", show_default=False),
     ] = None,
-    ray_start: Annotated[
-        RayStart,
-        typer.Option(
-            help="Start Ray through its internals, some seconds sooner, or by its public API only."
-        ),
-    ] = RayStart.fast,
     workers: Annotated[
         int | None,
         typer.Option(min=1, help="Number of Ray actors for all twins.", show_default=False),
@@ -209,40 +195,33 @@ def run(
     ] = None,
 ) -> int:
     """Run a scenario and write its report."""
-    from p2pftl.simulation.ray.fast_start.prefork import start_prefork_process
-
-    fast_start = executor is Executor.ray and address is None and ray_start is RayStart.fast
     if resume and not (out and file.is_file() and _is_unused(out)):
         file, out, seed = _find_run_to_resume(file, out, seed)
     else:
         resume = False
-    with start_prefork_process(fast_start):
-        scenario = _load_scenario(file, settings, variant, seed, twins_per_actor)
-        from p2pftl.runner import run as runner
+    scenario = _load_scenario(file, settings, variant, seed, twins_per_actor)
+    from p2pftl.runner import run as runner
 
-        if workers is not None:
-            scenario = _set_twins_per_actor(scenario, workers, twins_per_actor)
-        from p2pftl.runner.run_folder import check_outside_scenario
+    if workers is not None:
+        scenario = _set_twins_per_actor(scenario, workers, twins_per_actor)
+    from p2pftl.runner.run_folder import check_outside_scenario
 
-        if out is not None and not resume:
-            check_outside_scenario(out, file, "run")
-        if scenario.seed_chosen and not quiet:
-            print_text(
-                f"seed {scenario.seed} (chosen; repeat this run with --seed {scenario.seed})"
-            )
-        if not quiet:
-            _print_policy_files(scenario)
-        return runner.run_scenario(
-            scenario,
-            out=out,
-            executor=executor.value,
-            address=address,
-            fast_ray_start=fast_start,
-            quiet=quiet,
-            force=force,
-            resume=resume,
-            time_limit=time_limit,
-        )
+    if out is not None and not resume:
+        check_outside_scenario(out, file, "run")
+    if scenario.seed_chosen and not quiet:
+        print_text(f"seed {scenario.seed} (chosen; repeat this run with --seed {scenario.seed})")
+    if not quiet:
+        _print_policy_files(scenario)
+    return runner.run_scenario(
+        scenario,
+        out=out,
+        executor=executor.value,
+        address=address,
+        quiet=quiet,
+        force=force,
+        resume=resume,
+        time_limit=time_limit,
+    )
 
 
 @app.command()

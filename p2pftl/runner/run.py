@@ -63,7 +63,6 @@ def run_scenario(
     out: Path | None,
     executor: str,
     address: str | None,
-    fast_ray_start: bool = False,
     quiet: bool,
     force: bool,
     resume: bool = False,
@@ -80,7 +79,6 @@ def run_scenario(
         out: run folder; None for runs/NAME-TIME
         executor: "ray", or "local" for all twins in this process
         address: address of a Ray cluster, None to start one on this machine
-        fast_ray_start: start Ray faster, through its internals
         quiet: print only the last lines
         force: replace an earlier run in `out`
         resume: continue the run in `out`
@@ -116,7 +114,6 @@ def run_scenario(
             folder,
             executor,
             address,
-            fast_ray_start,
             choose_display(quiet),
             interrupts,
             sinks,
@@ -170,7 +167,6 @@ class _ScenarioRun:
     folder: RunFolder
     executor: str
     address: str | None
-    fast_ray_start: bool
     view: RunDisplay
     interrupts: InterruptHandler
     sinks: Sequence[SinkPolicy] = ()
@@ -288,7 +284,7 @@ class _ScenarioRun:
             try:
                 with self.interrupts.delay_interrupts():
                     swarm, self.cores = _start_swarm(
-                        self.executor, self.address, self.fast_ray_start, federation, self.view
+                        self.executor, self.address, federation, self.view
                     )
                     self.swarm = InterruptibleSwarm(swarm, self.interrupts.allow_interrupts)
                 with self.interrupts.allow_interrupts():
@@ -385,7 +381,6 @@ class _BaselineProgress:
 def _start_swarm(
     executor: str,
     address: str | None,
-    fast_ray_start: bool,
     federation: Federation,
     view: RunDisplay,
 ) -> tuple[Swarm, int]:
@@ -405,7 +400,6 @@ def _start_swarm(
         address=address,
         notice=view.show_status,
         device="cpu" if on_cpu else scenario.compute.device,
-        fast_start=fast_ray_start,
     )
     packing = federation.pack_processes(swarm.cores)
     view.show_status(packing.reason)

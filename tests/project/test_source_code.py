@@ -77,7 +77,7 @@ def test_nothing_is_unpickled_or_evaluated(nodes: list[ast.AST]) -> None:
 
 def test_ray_and_rich_are_imported_where_they_belong(name: str, nodes: list[ast.AST]) -> None:
     found = imported(nodes)
-    places = ("simulation/ray/", "simulation/ray/fast_start/", "results/ray_metrics.py")
+    places = ("simulation/ray/", "results/ray_metrics.py")
     assert "ray" not in found or name.startswith(places)
     assert "random" not in found
     assert "rich" not in found or name.startswith(
@@ -86,11 +86,9 @@ def test_ray_and_rich_are_imported_where_they_belong(name: str, nodes: list[ast.
     assert not {"pydantic", "typer"} & found or name.startswith(("scenario/", "cli/"))
 
 
-def test_private_functions_of_ray_are_used_in_one_folder_only(
-    name: str, nodes: list[ast.AST]
-) -> None:
+def test_private_functions_of_ray_are_not_used(name: str, nodes: list[ast.AST]) -> None:
     text = ast.unparse(nodes[0])
-    assert not PRIVATE_RAY.search(text) or name.startswith("simulation/ray/fast_start/")
+    assert not PRIVATE_RAY.search(text)
 
 
 @pytest.mark.parametrize(

@@ -86,11 +86,10 @@ def check_folder(run: Watched) -> None:
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("ray_start", ["fast", pytest.param("plain", marks=pytest.mark.slow)])
 def test_sigterm_in_the_rounds_of_a_run_on_ray(
-    ray_start: str, tmp_path: Path, short: Path, synthetic_cache: Path
+    tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
-    with started(tmp_path, short, synthetic_cache, "--ray-start", ray_start) as run:
+    with started(tmp_path, short, synthetic_cache) as run:
         run.until("round 2/400")
         sent = time.monotonic()
         run.signal(signal.SIGTERM)
@@ -140,8 +139,6 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
     ("starting Ray", 0.2, signal.SIGINT, ()),
     ("starting Ray", 1.5, signal.SIGTERM, ()),
     ("starting Ray", 3.0, signal.SIGHUP, ()),
-    ("starting Ray", 0.2, signal.SIGINT, ("--ray-start", "plain")),
-    ("starting Ray", 2.0, signal.SIGTERM, ("--ray-start", "plain")),
     ("starting \\d actors?", 0.5, signal.SIGINT, ()),
     ("actors have read", 0.0, signal.SIGTERM, ()),
     ("round 1/400", 0.0, signal.SIGINT, ()),
@@ -188,9 +185,7 @@ def test_a_signal_at_any_moment(
 def test_ctrl_c_in_a_terminal_reaches_every_process_of_a_run_on_ray(
     moment: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
-    # a fast start has imported torch before anybody could see it
-    start = "plain" if moment == "importing torch" else "fast"
-    with in_terminal(tmp_path, short, synthetic_cache, "--ray-start", start) as (run, press):
+    with in_terminal(tmp_path, short, synthetic_cache) as (run, press):
         run.until((tmp_path / "out" / "state").exists if moment == "first state" else moment)
         time.sleep(0.5)
         sent = time.monotonic()

@@ -674,20 +674,3 @@ assert facts["twins"]["ct-01"]["device"], "quickstart has devices"
 sys.exit("torch" in sys.modules)
 """
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
-
-
-def test_what_a_twin_imports_is_imported_before_it_is_forked(
-    tmp_path: Path, base: dict[str, Any]
-) -> None:
-    plan = make_plan(tmp_path, base, device={}).prepare_data(lambda *_: None)
-    (tmp_path / "twin").write_bytes(pickle.dumps(plan.make_participant_factory(None)))
-    code = (
-        "import pickle, sys\nfrom pathlib import Path\nfrom"
-        " p2pftl.simulation.ray.fast_start.prefork"
-        " import _import_all_but_ray\n_import_all_but_ray()\nfactory ="
-        f" pickle.loads(Path({str(tmp_path / 'twin')!r}).read_bytes())\nknown ="
-        " set(sys.modules)\nfactory('ct-01')\nprint(sorted({'pydicom', 'scipy.interpolate',"
-        " 'scipy.ndimage'} & set(sys.modules) - known))\n"
-    )
-    done = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True, text=True)
-    assert (done.stdout, done.stderr) == ("[]\n", "")

@@ -107,18 +107,10 @@ def test_the_runs_of_a_comparison_that_is_killed_end_too(
 
 
 MOMENTS = [
-    ("round 2/400", ("--ray-start", "fast")),
+    ("round 2/400", ()),
     ("round 2/400", ("--executor", "local")),
-    *(
-        pytest.param(moment, ("--ray-start", start), marks=pytest.mark.slow)
-        for moment, start in (
-            ("starting Ray", "fast"),
-            ("importing torch", "fast"),
-            ("starting Ray", "plain"),
-            ("importing torch", "plain"),
-            ("round 2/400", "plain"),
-        )
-    ),
+    pytest.param("starting Ray", (), marks=pytest.mark.slow),
+    pytest.param("importing torch", (), marks=pytest.mark.slow),
 ]
 
 

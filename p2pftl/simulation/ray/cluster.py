@@ -7,7 +7,7 @@ import logging
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psutil
 import ray
@@ -24,9 +24,6 @@ from p2pftl.simulation.ray.environment import (
 )
 from p2pftl.simulation.ray.placement import Machine
 from p2pftl.simulation.reaper import start_reaper
-
-if TYPE_CHECKING:
-    from p2pftl.simulation.ray.fast_start.starter import FastStarter
 
 DASHBOARD_COMMAND = "/ray/dashboard/dashboard.py"  # part of its command line
 # Folders of all clusters that this process has started. Ray writes its log into the first one, and
@@ -49,18 +46,15 @@ class RayCluster:
     Attributes:
         address: address of an existing cluster; None starts a private one on this machine
         namespace: Ray's namespace for the names of the actors
-        fast_start: start a private cluster through Ray's internals, which is some seconds faster
         folder: folder for the files of a private cluster
         dashboard: URL of Ray's dashboard, "" if there is none
     """
 
-    def __init__(self, address: str | None, namespace: str, *, fast_start: bool = False) -> None:
+    def __init__(self, address: str | None, namespace: str) -> None:
         self.address = address
         self.namespace = namespace
-        self.fast_start = fast_start
         self.folder: Path | None = None
         self.dashboard = ""
-        self._starter: FastStarter | None = None
         start_reaper()  # before the next line: it outlives the cluster
         self._other_processes = processes.find_descendants()
         self._processes: list[psutil.Process] = []
@@ -118,8 +112,6 @@ class RayCluster:
         by_force, self._stopping = self._stopping, True
         try:
             if not by_force:
-                if self._starter is not None:
-                    self._starter.close_dashboard()
                 # the dashboard would restart processes that ray.shutdown ends
                 for process in processes.find_processes_by_command(DASHBOARD_COMMAND):
                     processes.kill_process_tree(process)
@@ -128,24 +120,16 @@ class RayCluster:
         finally:
             self._note_processes()
             processes.kill_processes(self._processes)
-            if self._starter is not None:
-                self._starter.stop()
             for folder in _used_folders:
                 processes.remove_folder(folder)
 
     def _start(self, options: dict[str, Any]) -> str:
         """Start a private cluster, and return the URL of its dashboard."""
-        if self.fast_start:
-            from p2pftl.simulation.ray.fast_start.starter import FastStarter
-
-            self._starter = FastStarter()
-            self.folder, init_ray = self._starter.folder, self._starter.init_ray
-        else:
-            self.folder, init_ray = create_private_folder(), _init_ray
+        self.folder = create_private_folder()
         _used_folders.append(self.folder)
         provide_ray_token()
         with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder)):
-            dashboard = init_ray(
+            dashboard = _init_ray(
                 address="local",
                 include_dashboard=True,
                 num_cpus=count_usable_cores(),

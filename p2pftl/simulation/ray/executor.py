@@ -58,7 +58,6 @@ class RaySwarm:
         address: address of a Ray cluster; None starts one on this machine
         notice: shows in one line what the run waits for
         device: whether the actors use the GPUs of the cluster
-        fast_start: see `RayCluster`
 
     Raises:
         UsageError: E604 if the cluster cannot be reached
@@ -71,9 +70,8 @@ class RaySwarm:
         address: str | None = None,
         notice: Callable[[str], None] = lambda text: None,
         device: DeviceChoice = "auto",
-        fast_start: bool = False,
     ) -> None:
-        self.cluster = RayCluster(address, run, fast_start=fast_start)
+        self.cluster = RayCluster(address, run)
         self.notice = notice
         self._actors = ActorRegistry(self.cluster, device)
         self._actor_numbers: dict[str, int] = {}
