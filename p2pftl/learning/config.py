@@ -138,13 +138,10 @@ class Compute:
             measured to be faster on this type of processor); parameters, gradients, normalisation,
             logits and loss always have 32 bits
         device: cpu, cuda (an NVIDIA GPU), or auto (the GPU if there is one)
-        batch_heads: whether to fit the heads of twins in the same process as one computation where
-            that is faster; results are equal up to rounding
     """
 
     precision: Precision | Literal["auto"] = "fp32"
     device: Device | Literal["auto"] = "auto"
-    batch_heads: bool = False
 
 
 @dataclass(frozen=True)

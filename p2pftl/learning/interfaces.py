@@ -71,16 +71,6 @@ class LocalTrainingResult:
     optimizer_state: OptimizerState | None = None
 
 
-@dataclass(frozen=True)
-class PendingTraining:
-    """A fit that a twin will ask its task for next."""
-
-    task: Task
-    vector: Vector
-    round: int
-    data: CurrentData
-
-
 class Task(Protocol):
     """What a twin learns: classification, segmentation, an encoder from masked images.
 

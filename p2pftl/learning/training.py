@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,6 @@ from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.networks.models import Model
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.learning.training_loop import (
-    BatchOrder,
     Objective,
     RowIndices,
     TrainingKey,
@@ -76,32 +75,6 @@ def fit_model(
     return train_network(
         model, start, objective, recipe, plan, transfer, key, optimizer_state, distillation
     )
-
-
-def iterate_head_batches(
-    model: Model,
-    cohort: Cohort,
-    recipe: Recipe,
-    phase: Phase,
-    key: TrainingKey,
-    features: CachedFeatures,
-) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the batches that `fit_model` would show the head: features [B, ...] and labels [B].
-
-    Args:
-        model: the network; it must hold the frozen layers that the fit starts with
-        cohort: training images and labels
-        recipe: batches and augmentation
-        phase: the only phase of the fit
-        key: seed, twin and round
-        features: cache for the output of the frozen layers
-    """
-    objective = ClassificationObjective(model, cohort, recipe, key, features)
-    objective.begin_phase(phase, model.layout.depth - 1)
-    order = BatchOrder(objective, recipe, key)
-    for rows in order.iterate(phase):
-        batch = objective.make_batch(rows, order.steps)
-        yield batch.inputs, batch.targets
 
 
 def compute_log_priors(labels: npt.NDArray[np.int64], classes: int) -> npt.NDArray[np.float64]:

@@ -26,7 +26,6 @@ from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
-    PendingTraining,
     Task,
     TrainingDiverged,
 )
@@ -222,17 +221,6 @@ class Twin:
             elif self.current_round is not None and self.current_round.number == content:
                 self._merge_if_ready(t)
         return self._build_step_result(round_done=self.completed > completed)
-
-    @property
-    def pending_training(self) -> PendingTraining | None:
-        """The fit that has started in virtual time but is not computed yet.
-
-        None also for a fit with teachers or with noise.
-        """
-        started = self.started_training
-        if started is None or started.teachers or self.privacy:
-            return None
-        return PendingTraining(self.task, self.vector, started.round, started.data)
 
     def train_locally(self) -> None:
         """Compute the fit that has started, if there is one.

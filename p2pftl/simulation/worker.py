@@ -77,7 +77,6 @@ class Worker:
         # fits that are not computed yet: virtual time of their end, by participant
         self._started_trainings: dict[str, float] = {}
         self._training_times: dict[str, float] = {}  # seconds that the last fit of each member took
-        self._precomputed: set[str] = set()  # participants whose task holds the result already
         self._trainings_until_retry = 0  # fits to wait before trying `precompute_fits` again
 
     def add_private_keys(self, private: Mapping[str, PrivateKeys]) -> None:
@@ -187,32 +186,13 @@ class Worker:
         return step
 
     def train_locally(self, name: str) -> None:
-        """Compute the fit that `name` has begun, together with others where that is faster."""
+        """Compute the fit that `name` has begun."""
         twin = self.members[name]
         assert isinstance(twin, Twin)
-        if name in self._precomputed:
-            self._precomputed.remove(name)
-        elif getattr(twin.task, "batch_heads", False):
-            self._precompute_fits(twin)
         del self._started_trainings[name]
         started_at = time.monotonic()
         twin.train_locally()
         self._training_times[name] = time.monotonic() - started_at
-
-    def _precompute_fits(self, twin: Twin) -> None:
-        """Compute all fits that have begun at once, if the task of `twin` finds that worthwhile.
-
-        If it does not, wait for as many fits before asking it again.
-        """
-        self._trainings_until_retry -= 1
-        if self._trainings_until_retry > 0:
-            return
-        names = [name for name in self._started_trainings if name not in self._precomputed]
-        members = (self.members.get(name) for name in names)
-        pending = (member.pending_training for member in members if isinstance(member, Twin))
-        fitted = twin.task.precompute_fits(training for training in pending if training is not None)  # type: ignore[attr-defined]
-        self._trainings_until_retry = 0 if fitted else len(names)
-        self._precomputed |= fitted - {twin.name}
 
     def post(self, envelope: Envelope) -> None:
         self.members[envelope.receiver].post(envelope)
@@ -238,7 +218,6 @@ class Worker:
         member = self.build_participant(name)
         member.restore(state, incarnation)
         self.members[name] = member
-        self._precomputed.discard(name)
         self._started_trainings.pop(name, None)
         return member.begin(at)
 

@@ -44,7 +44,6 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
     "model.embedding": _FOR_CLASSIFIERS,
     "feature_cache.memory": "this task trains on ever new patches or regions, or all layers",
     "feature_cache.spill": _FOR_CLASSIFIERS,
-    "compute.batch_heads": _FOR_CLASSIFIERS,
     "compute.precision=bf16": _FOR_CLASSIFIERS,
     "training.views": _FOR_CLASSIFIERS,
     "training.loss=balanced": _FOR_CLASSIFIERS,

@@ -643,8 +643,8 @@ def test_a_fit_that_is_computed_early_learns_from_the_same_studies() -> None:
         found = list(twin.begin(0.0).events)
         while not twin.retired:
             found += twin.advance(math.inf).events
-            if early and twin.pending_training:
-                assert twin.pending_training.data == twin._current_data()
+            if early and twin.started_training:
+                assert twin.started_training.data == twin._current_data()
                 twin.train_locally()
         steps.append(plain(found))
     assert steps[0] == steps[1]

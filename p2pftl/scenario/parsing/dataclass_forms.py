@@ -86,7 +86,6 @@ RENAMED_KEYS = {
     "only": ("keep_classes",),
     "opposed": ("permuted_labels",),
     "regain": ("recovery_tolerance",),
-    "together": ("batch_heads",),
 }
 # Old section -> name of the task that it is now.
 _SECTIONS_OF_TASKS = {"detector": "detection", "masked": "masked_images", "universal": "universal"}

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -13,13 +12,6 @@ import torch
 from torch import Tensor
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.batched_heads import (
-    MAX_BATCHED_TWINS,
-    MIN_BATCHED_TWINS,
-    can_batch_heads,
-    fit_batched_heads,
-)
-from p2pftl.learning.batching import split_into_batches
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.distillation.losses import compute_embeddings, train_with_teachers
@@ -28,7 +20,6 @@ from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
-    PendingTraining,
     Teacher,
 )
 from p2pftl.learning.metrics import flatten_score, iterate_logits, score_logits
@@ -36,10 +27,8 @@ from p2pftl.learning.networks.models import Model
 from p2pftl.learning.training import (
     ClassificationObjective,
     compute_log_priors,
-    iterate_head_batches,
 )
 from p2pftl.learning.training_loop import TrainingKey, count_frozen_groups
-from p2pftl.learning.transfer import Transfer
 from p2pftl.metrics import ImageMetric
 from p2pftl.params import Vector
 from p2pftl.tasks.local_task import LocalTask
@@ -70,9 +59,6 @@ class ClassificationTask(LocalTask):
     peer_model: Model | None = None
     extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
     own_test_rows: tuple[int, ...] = field(default=(), kw_only=True)
-    _precomputed: dict[int, tuple[PendingTraining, LocalTrainingResult]] = field(
-        default_factory=dict, compare=False, repr=False
-    )
 
     def train_locally(
         self,
@@ -87,9 +73,6 @@ class ClassificationTask(LocalTask):
         Raises:
             TrainingDiverged: E340
         """
-        precomputed = self._pop_precomputed(vector, round, data)
-        if precomputed is not None:
-            return precomputed
         if not teachers or self.knowledge is None or self.peer_model is None:
             return super().train_locally(vector, round, data, optimizer_state)
         student = self.make_student(vector, round, data, self.peer_model)
@@ -174,123 +157,5 @@ class ClassificationTask(LocalTask):
             self.cohort("train", data),
             self.recipe.at_round(round),
             (self.seed, self.name, round),
-            self.features,
-        )
-
-    # ------------------------------------------------------------ fitting the heads of many twins
-
-    @property
-    def batch_heads(self) -> bool:
-        """Whether the scenario asks for `precompute_fits`."""
-        return self.model.compute.batch_heads
-
-    def precompute_fits(self, pending: Iterable[PendingTraining]) -> set[str]:
-        """Compute fits of many twins together where that is faster, and keep them for `training`.
-
-        Args:
-            pending: the next fits of twins in this process
-
-        Returns:
-            Names of the twins whose fits are computed.
-        """
-        fits_by_kind: dict[Hashable, list[tuple[ClassificationTask, PendingTraining]]] = {}
-        for training in pending:
-            task = training.task
-            if (
-                isinstance(task, ClassificationTask)
-                and task.model is self.model
-                and task._trains_head_only(training)
-            ):
-                cohort = task.cohort("train", training.data)
-                kind = (
-                    task.recipe.at_round(training.round),
-                    len(split_into_batches(len(cohort), task.recipe.batch)),
-                    cohort.pixels.shape[1:],
-                )
-                head = training.vector[self._body_size :].copy()
-                fits_by_kind.setdefault(kind, []).append((task, replace(training, vector=head)))
-        names: set[str] = set()
-        for fits in fits_by_kind.values():
-            for start in range(0, len(fits), MAX_BATCHED_TWINS):
-                group = fits[start : start + MAX_BATCHED_TWINS]
-                if len(group) >= MIN_BATCHED_TWINS:
-                    names.update(self._fit_group(group))
-        return names
-
-    def _pop_precomputed(
-        self, vector: Vector, round: int, data: CurrentData
-    ) -> LocalTrainingResult | None:
-        """Return the fit that `precompute_fits` kept, if it had the same input."""
-        if round not in self._precomputed:
-            return None
-        pending, training = self._precomputed.pop(round)
-        body, head = vector[: self._body_size], vector[self._body_size :]
-        if pending.data != data or not np.array_equal(pending.vector, head):
-            return None
-        return replace(training, vector=np.concatenate((body, training.vector)))
-
-    def _trains_head_only(self, training: PendingTraining) -> bool:
-        """Return whether `training` can be computed together with others.
-
-        It can if it trains nothing but the head, on cached features of the common start, with plain
-        cross-entropy and a new optimizer.
-        """
-        phase, *further_phases = self.training_plan(training.round, training.data).phases
-        if (
-            further_phases
-            or phase.trained != self.layout.names_in_groups(self.layout.depth - 1)
-            or any(factor != 1.0 for factor in phase.lr_factors.values())
-        ):
-            return False
-        recipe = self.recipe
-        if (
-            not recipe.reset_optimizer
-            or recipe.loss != "cross_entropy"
-            or type(self.transfer).loss is not Transfer.loss
-        ):
-            return False
-        # without fixed views, random shifts and flips change the features in every epoch
-        if recipe.augment or (recipe.views is None and (recipe.shift or recipe.flip)):
-            return False
-        if self.features is None or len(self.cohort("train", training.data)) == 0:
-            return False
-        body_size = self._body_size
-        return np.array_equal(
-            training.vector[:body_size], self.start[:body_size]
-        ) and can_batch_heads(self.model)
-
-    @property
-    def _body_size(self) -> int:
-        """Number of elements in front of the head."""
-        return self.layout.ranges(self.layout.names_in_groups(self.layout.depth - 1))[0][0]
-
-    def _fit_group(self, group: list[tuple[ClassificationTask, PendingTraining]]) -> Iterator[str]:
-        """Fit heads with the same recipe and number of steps; yield the twins whose fits are kept.
-
-        A fit that diverged is not kept: `training` computes it again and reports the error.
-        """
-        self.model.load(self.start)
-        self.model.freeze()
-        batches = zip(*(task._head_batches(pending) for task, pending in group), strict=True)
-        first_task, first_pending = group[0]
-        fits = fit_batched_heads(
-            self.model,
-            [pending.vector for _, pending in group],
-            batches,
-            first_task.recipe.at_round(first_pending.round),
-        )
-        for (task, pending), training in zip(group, fits, strict=True):
-            if math.isfinite(training.loss) and np.isfinite(training.vector).all():
-                task._precomputed[pending.round] = pending, training
-                yield task.name
-
-    def _head_batches(self, pending: PendingTraining) -> Iterator[tuple[Tensor, Tensor]]:
-        assert self.features is not None
-        return iterate_head_batches(
-            self.model,
-            self.cohort("train", pending.data),
-            self.recipe,
-            self.training_plan(pending.round, pending.data).phases[0],
-            (self.seed, self.name, pending.round),
             self.features,
         )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -16,7 +16,6 @@ from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
-    PendingTraining,
     RoundWorkload,
     Teacher,
 )
@@ -131,15 +130,6 @@ class PrivateHeadTask(ClassificationTask):
                     metrics = task.score(training.vector, "test", CurrentData(), 0)
                 accuracies[name].append(round(float(metrics["balanced_accuracy"]), 7))
         return accuracies
-
-    @property
-    def batch_heads(self) -> bool:
-        """Always false: heads for different classes are fitted one by one."""
-        return False
-
-    def precompute_fits(self, pending: Iterable[PendingTraining]) -> set[str]:
-        """Do nothing, see `batch_heads`."""
-        return set()
 
     @cached_property
     def _encoder_probe(self) -> EncoderProbe:

@@ -12,7 +12,6 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.batched_heads import can_batch_heads
 from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.metrics import score_model
@@ -134,13 +133,11 @@ def test_a_head_alone_learns_from_features_that_are_computed_once() -> None:
         assert torch.equal(model.forward_from(features, depth), model(images))
     assert features.shape == (16, 192)
     assert [model.nearest_cut(frozen) for frozen in (0, 2, depth)] == [0, 0, depth]
-    assert can_batch_heads(model)
 
 
 def test_a_network_that_computes_after_its_last_layer_is_run_as_a_whole() -> None:
     model = build_model(spec("Tied"), 2, 1)
     assert model.nearest_cut(model.layout.depth - 1) == 0
-    assert not can_batch_heads(model)
     with pytest.raises(ScenarioError, match="output is that of a linear layer"):
         check_embeddings(spec("Tied"), 2)
     check_embeddings(spec("compact"), 2)

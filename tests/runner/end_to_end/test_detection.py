@@ -98,7 +98,6 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
         ("data={use: synthetic_ct}", "task: detection learns from images with boxes"),
         ("arrivals={}", "new studies have no boxes"),
         ("feature_cache={spill: true}", "for classifiers"),
-        ("compute={batch_heads: true}", "for classifiers"),
         ("compute={precision: bf16}", "32 bits"),
         ("compute={device: cuda}", "on the CPU"),
         ("model={adapters: 8}", "its own backbone"),

@@ -110,11 +110,6 @@ def test_fine_tuning_tells_encoders_apart_and_leaves_the_twin_as_it_was() -> Non
     assert MODEL.outputs == 5
 
 
-def test_heads_of_other_meaning_are_never_fitted_together() -> None:
-    assert not task(2).batch_heads
-    assert task(2).precompute_fits([]) == set()
-
-
 def test_two_twins_in_turn_learn_what_each_learns_alone() -> None:
     alone = task(3).train_locally(START, 0, CurrentData(), None).vector
     task(5, name="ct-02").train_locally(START, 0, CurrentData(), None)
