@@ -205,12 +205,11 @@ class CachedFeatures:
 
     def _forget_callback(self, key: Hashable) -> Callable[[weakref.ref[Cohort]], None]:
         """Return a callback that deletes the entry `key`, without keeping this cache alive."""
-        reference = weakref.ref(self)
+        reference = weakref.WeakMethod(self._forget)
 
         def forget(_: weakref.ref[Cohort]) -> None:
-            cache = reference()
-            if cache is not None:
-                cache._forget(key)
+            if (method := reference()) is not None:
+                method(key)
 
         return forget
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
+from torch.optim.adam import adam
 
 from p2pftl.learning.config import Recipe
 
@@ -61,15 +62,16 @@ class FlatOptimizer:
         for name in MOMENT_NAMES["adam"]:
             if name not in self.state:
                 self.state[name] = torch.zeros_like(self.values)
-        steps = self.state.setdefault(STEP_KEY, torch.zeros((), device=self.values.device)).add_(1)
+        steps = self.state.setdefault(STEP_KEY, torch.zeros((), device=self.values.device))
         mean, square = (self.state[name] for name in MOMENT_NAMES["adam"])
-        torch._fused_adam_(
+        adam(
             [self.values],
             [self.gradient],
             [mean],
             [square],
             [],
-            [steps],
+            [steps],  # counted up by the call
+            fused=True,
             lr=self.lr,
             beta1=BETA1,
             beta2=BETA2,

@@ -23,7 +23,9 @@ def theirs(recipe: Recipe) -> tuple[Tensor, dict[str, Tensor]]:
             [parameter], recipe.lr, recipe.momentum, weight_decay=recipe.weight_decay
         )
     else:
-        optimizer = torch.optim.Adam([parameter], recipe.lr, weight_decay=recipe.weight_decay)
+        optimizer = torch.optim.Adam(
+            [parameter], recipe.lr, weight_decay=recipe.weight_decay, fused=True
+        )
     for gradient in GRADIENTS:
         parameter.grad = gradient.clone()
         optimizer.step()
@@ -53,10 +55,10 @@ def test_sgd_is_torchs_to_the_bit(momentum: float, weight_decay: float) -> None:
 
 
 @pytest.mark.parametrize("weight_decay", [0.0, 0.01])
-def test_adam_is_torchs(weight_decay: float) -> None:
+def test_adam_is_torchs_fused_one_to_the_bit(weight_decay: float) -> None:
     recipe = Recipe("adam", lr=0.1, weight_decay=weight_decay)
     (values, state), (expected, remembered) = ours(recipe), theirs(recipe)
-    torch.testing.assert_close(values, expected, rtol=1e-5, atol=1e-6)
+    assert torch.equal(values, expected)
     assert set(state) == {*MOMENT_NAMES["adam"], "step"} == set(remembered)
     for name in state:
-        torch.testing.assert_close(state[name], remembered[name], rtol=1e-5, atol=1e-7)
+        assert torch.equal(state[name], remembered[name])

@@ -14,7 +14,6 @@ from typing import Any, get_type_hints
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.conv import _ConvNd
 
 from p2pftl import codes
 from p2pftl.errors import P2pftlError, ScenarioError, suggest_name
@@ -22,6 +21,7 @@ from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec
 from p2pftl.learning.networks.backbones import IMAGENET_MEAN, IMAGENET_STD, build_network
 from p2pftl.learning.networks.deep_supervision import choose_outputs
 from p2pftl.learning.networks.flat_module import (
+    CONVOLUTIONS,
     FlatModule,
     is_last_step,
     iterate_tensors,
@@ -339,7 +339,7 @@ def _find_normalisation(
 
     A grey image is repeated to as many channels as the first convolution has.
     """
-    layers = (part.in_channels for part in module.modules() if isinstance(part, _ConvNd))
+    layers = (part.in_channels for part in module.modules() if isinstance(part, CONVOLUTIONS))
     given = max(len(spec.mean or ()), len(spec.std or ()))
     channels = given if given > 1 else max(next(layers, 1), 1)
     has_colours = channels == len(IMAGENET_MEAN)
@@ -353,7 +353,7 @@ def _find_normalisation(
 
 def _describe_input(module: nn.Module, example: Tensor, advice: str) -> str:
     """Say what a network gets, for an error; `advice` unless it is for other images altogether."""
-    first = next((part for part in module.modules() if isinstance(part, _ConvNd)), None)
+    first = next((part for part in module.modules() if isinstance(part, CONVOLUTIONS)), None)
     dimensions = len(first.kernel_size) if first is not None else 0
     given = example.dim() - 2
     if dimensions and dimensions != given:

@@ -14,8 +14,6 @@ from functools import partial
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
-from torch.nn.modules.conv import _ConvNd
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
@@ -23,6 +21,23 @@ from p2pftl.params import ParameterLayout, TensorKind, Vector
 
 MAX_GROUPS = 6
 """Most layer groups that a network is divided into by itself."""
+BATCH_NORMS = (
+    nn.BatchNorm1d,
+    nn.BatchNorm2d,
+    nn.BatchNorm3d,
+    nn.SyncBatchNorm,
+    nn.LazyBatchNorm1d,
+    nn.LazyBatchNorm2d,
+    nn.LazyBatchNorm3d,
+)
+CONVOLUTIONS = (
+    nn.Conv1d,
+    nn.Conv2d,
+    nn.Conv3d,
+    nn.ConvTranspose1d,
+    nn.ConvTranspose2d,
+    nn.ConvTranspose3d,
+)
 _KIND_ORDER: tuple[TensorKind, ...] = ("weight", "norm", "statistic")
 
 
@@ -383,7 +398,7 @@ def _build_layout(module: nn.Module, trace: _Trace, cuts: Sequence[int]) -> Para
 
     So whatever a policy shares is a few stretches of the vector, however many layers there are.
     """
-    norms = {path for path, part in module.named_modules() if isinstance(part, _BatchNorm)}
+    norms = {path for path, part in module.named_modules() if isinstance(part, BATCH_NORMS)}
     shapes: dict[str, tuple[int, ...]] = {}
     kinds: dict[str, TensorKind] = {}
     for name, parameter in module.named_parameters():
@@ -423,7 +438,7 @@ def _breaks_channels_last(module: nn.Module) -> bool:
     so that the process may crash (github.com/uxlfoundation/oneDNN/issues/6035).
     """
     return (
-        isinstance(module, _ConvNd)
+        isinstance(module, CONVOLUTIONS)
         and max(module.kernel_size) == 1 < max(module.stride)
         and module.in_channels // module.groups < 16
     )

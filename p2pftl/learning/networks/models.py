@@ -13,11 +13,10 @@ from dataclasses import replace
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pftl.learning.config import Compute, ModelSpec
 from p2pftl.learning.networks.backbones import GroupedNetwork, build_network
-from p2pftl.learning.networks.flat_module import FlatModule, ModuleEntry
+from p2pftl.learning.networks.flat_module import BATCH_NORMS, FlatModule, ModuleEntry
 from p2pftl.learning.networks.precision import autocast_compute, resolve_compute
 from p2pftl.learning.networks.weights import load_pretrained_weights
 from p2pftl.learning.torch_setup import prepare_torch
@@ -175,7 +174,7 @@ def get_model_layout(spec: ModelSpec, classes: int) -> ParameterLayout:
 def _build_layout(network: GroupedNetwork) -> ParameterLayout:
     kinds: dict[str, TensorKind] = {}
     for path, module in network.module.named_modules():
-        if isinstance(module, _BatchNorm):
+        if isinstance(module, BATCH_NORMS):
             kinds |= {f"{path}.{leaf}": "norm" for leaf, _ in module.named_parameters()}
             kinds |= {f"{path}.{leaf}": "statistic" for leaf, _ in module.named_buffers()}
     tensors = {
