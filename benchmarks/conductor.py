@@ -1,5 +1,5 @@
-"""What conducting costs per event, by the number of twins: a toy task through Conductor, LocalSwarm
-and Record, on one core.
+"""What conducting costs per event, by the number of twins: a toy task through Conductor,
+LocalExecutor and Record, on one core.
 
 Every case has twins of unequal speed (1x to 8x) and messages of 68 bytes of payload; nothing is
 learnt, torch is not loaded. Each figure comes from a process of its own, so that its peak memory is
@@ -44,7 +44,7 @@ from p2pftl.results.summary import RunSummary
 from p2pftl.rng import make_generator
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.codecs import Dense
 from p2pftl.strategies.mixing import Metropolis
@@ -159,10 +159,10 @@ def measure(case: str, twins: int, events: int, folder: Path) -> dict[str, Any]:
         AllNeighbours(),
     )
     world = World(topology, Link(latency=0.05), seed=1)
-    swarm, summary = LocalSwarm(), RunSummary()
+    executor, summary = LocalExecutor(), RunSummary()
     keys = KeyStore.generate(terms.everyone)
-    first = swarm.start(Recruiter(terms, world, keys), [terms.everyone], Kept(folder))
-    conductor = Conductor(world, swarm, first)
+    first = executor.start(Recruiter(terms, world, keys), [terms.everyone], Kept(folder))
+    conductor = Conductor(world, executor, first)
     started, cpu = time.perf_counter(), time.process_time()
     with EventRecorder(folder / "events.msgpack") as record:
         for event in conductor:

@@ -59,7 +59,7 @@ def measure_point(series: str, twins: int, rounds: int, folder: Path) -> dict[st
 
 def _frozen(twins: int) -> dict[str, Any]:
     """Epidemic gossip: every twin sends to two others, drawn anew each round among eight
-    neighbours, or all of a small swarm.
+    neighbours, or all of a small federation.
     """
     return {**FROZEN, "topology": {"use": "regular", "k": min(8, twins - 1), "twins": twins}}
 

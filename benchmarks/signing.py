@@ -35,7 +35,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 
 CASES = {
     "compact, ring of 4": (Workload("M1", 4), "ring"),
@@ -92,11 +92,13 @@ def measure_run(work: Workload, topology: str, seed: int, folder: Path) -> dict[
     )
     (folder / "bench.yaml").write_text(yaml.safe_dump(described))
     plan = compile_plan(load_scenario(folder / "bench.yaml")).prepare_data(lambda *_: None)
-    swarm = LocalSwarm()
-    first = swarm.start(plan.make_participant_factory(None), [plan.names], CheckpointStore(folder))
+    executor = LocalExecutor()
+    first = executor.start(
+        plan.make_participant_factory(None), [plan.names], CheckpointStore(folder)
+    )
     with time_calls() as seconds:
         started = time.process_time()
-        counts = Counter(type(event) for event in Conductor(plan.world, swarm, first))
+        counts = Counter(type(event) for event in Conductor(plan.world, executor, first))
         rest = time.process_time() - started - sum(seconds.values())
     return {
         "message_mb": 4e-6 * plan.layout.size,

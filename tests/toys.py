@@ -34,8 +34,8 @@ from p2pftl.results.record import EventDigest
 from p2pftl.rng import make_generator
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor, incident_events
-from p2pftl.simulation.interfaces import MessageDelivered, Swarm
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.interfaces import Executor, MessageDelivered
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.codecs import Dense
 from p2pftl.strategies.mixing import Metropolis
@@ -441,13 +441,15 @@ def play(run: Toy, folder: Path, *, shuffle: int | None = None) -> Outcome:
     `shuffle`: seed of the order in which answers and deliveries come.
     """
     return conduct(
-        run, LocalSwarm(shuffle=None if shuffle is None else np.random.default_rng(shuffle)), folder
+        run,
+        LocalExecutor(shuffle=None if shuffle is None else np.random.default_rng(shuffle)),
+        folder,
     )
 
 
 def conduct(
     run: Toy,
-    swarm: Swarm,
+    swarm: Executor,
     folder: Path,
     *,
     crews: Sequence[Sequence[str]] | None = None,
@@ -457,7 +459,7 @@ def conduct(
 
     `watch` is told every event.
     """
-    store = QuickStore(folder) if isinstance(swarm, LocalSwarm) else CheckpointStore(folder)
+    store = QuickStore(folder) if isinstance(swarm, LocalExecutor) else CheckpointStore(folder)
     first = swarm.start(run, crews or [run.names], store)
     conductor = Conductor(run.world, swarm, first, incident_events(run.world.timeline()))
     events = []
@@ -470,7 +472,7 @@ def conduct(
 
 def make_outcome(events: list[Event], conductor: Conductor) -> Outcome:
     """Return what a run came to, with the models of the twins that were not lost."""
-    swarm, states = conductor.swarm, conductor.participants
+    swarm, states = conductor.executor, conductor.participants
     living = [name for name, state in states.items() if name != CLOUD and not state.lost]
     return Outcome(
         events,
@@ -480,7 +482,7 @@ def make_outcome(events: list[Event], conductor: Conductor) -> Outcome:
     )
 
 
-class Wire(LocalSwarm):
+class Wire(LocalExecutor):
     """Remembers every message that is delivered."""
 
     def __init__(self) -> None:

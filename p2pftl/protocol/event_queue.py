@@ -1,4 +1,4 @@
-"""The event queue of a participant, its messages, and the interface that the swarm calls."""
+"""The event queue of a participant, its messages, and the interface that the executor calls."""
 
 from __future__ import annotations
 

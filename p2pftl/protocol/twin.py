@@ -158,7 +158,7 @@ class Twin:
         self._events: list[events.Event] = []
         self._envelopes: list[Envelope] = []
 
-    # ------------------------------------------------------------------ interface for the swarm
+    # ------------------------------------------------------------------ interface for the executor
 
     @property
     def vector(self) -> Vector:
@@ -225,9 +225,9 @@ class Twin:
     def train_locally(self) -> None:
         """Compute the fit that has started, if there is one.
 
-        The swarm may call this early, to compute several fits in parallel. Otherwise the twin calls
-        it itself when the fit ends in virtual time. Meanwhile another thread may read the twin's
-        model or save its checkpoint.
+        The executor may call this early, to compute several fits in parallel. Otherwise the twin
+        calls it itself when the fit ends in virtual time. Meanwhile another thread may read the
+        twin's model or save its checkpoint.
         """
         started = self.started_training
         if started is None:

@@ -23,7 +23,7 @@ from p2pftl.scenario.schema import Scenario, StopSection
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.interfaces import Swarm
+from p2pftl.simulation.interfaces import Executor
 
 MAX_COST = 0.02  # largest share of a run's time that checkpoints take
 CHANGEABLE_KEYS = (
@@ -90,7 +90,7 @@ class RunSaver:
 
     def save(
         self,
-        swarm: Swarm,
+        executor: Executor,
         conductor: Conductor,
         recorder: EventRecorder,
         save_models: Callable[[], object],
@@ -114,7 +114,7 @@ class RunSaver:
                 "end": _describe_end(self.rounds, self.stop),
                 "twin_ended": self._twin_ended,
             }
-            checkpoint = Checkpoint(folder, swarm.save_checkpoint(folder), contents)
+            checkpoint = Checkpoint(folder, executor.save_checkpoint(folder), contents)
             self._history.commit(checkpoint, keep=[self.extendable] if self.extendable else [])
             if not self._twin_ended:
                 self.extendable = folder

@@ -20,7 +20,7 @@ from p2pftl.results.formatting import format_bytes
 from p2pftl.runner.model_card import encode_card
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
-from p2pftl.simulation.interfaces import Swarm
+from p2pftl.simulation.interfaces import Executor
 from p2pftl.strategies.knowledge.policies import (
     CONTROL_PREFIX,
     EXPERTS_PREFIX,
@@ -42,7 +42,7 @@ BEST_FOLDER = "best"
 def save_final_models(
     plan: Plan,
     living: Collection[str],
-    swarm: Swarm,
+    executor: Executor,
     folder: Path,
     cards: Mapping[str, Mapping[str, Any]],
     constants: Mapping[str, Vector],
@@ -54,7 +54,7 @@ def save_final_models(
     Args:
         plan: plan of the run; `scenario.models` says which parameters are saved
         living: names of the twins that were not lost
-        swarm: carries the twins
+        executor: carries the twins
         folder: folder of the files
         cards: twin -> what its files say of themselves, from `describe_models`
         constants: what all files hold besides, from `find_pretrained_constants`
@@ -75,14 +75,14 @@ def save_final_models(
     distance = _ConsensusDistance(_find_compared_ranges(plan))
     attackers = list_attackers(plan.scenario.attacks)
     for twin in living:
-        vector = swarm.vector(twin)
+        vector = executor.vector(twin)
         if twin not in attackers:
             distance.add(vector)
         if not saved_names:
             continue
-        best = swarm.best_vector(twin)
+        best = executor.best_vector(twin)
         models = {folder: vector} | ({} if best is None else {folder / BEST_FOLDER: best})
-        answers = swarm.query_models(twin, probe) if run_digest and is_whole else [None, None]
+        answers = executor.query_models(twin, probe) if run_digest and is_whole else [None, None]
         for (place, model), recorded in zip(models.items(), answers, strict=False):
             saved = _select_tensors(plan, model, saved_names)
             card = {**cards[twin], "run_digest": run_digest, "answers": recorded}

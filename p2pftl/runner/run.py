@@ -1,4 +1,4 @@
-"""From a scenario to a run folder: plan, swarm, events to the sinks, models, summary and report."""
+"""From a scenario to a run folder: plan, executor, events to the sinks, models, summary and report."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation import processes
-from p2pftl.simulation.interfaces import Swarm
-from p2pftl.simulation.interruptible import InterruptibleSwarm
+from p2pftl.simulation.interfaces import Executor
+from p2pftl.simulation.interruptible import InterruptibleExecutor
 from p2pftl.simulation.ray.address import check_address
 from p2pftl.simulation.reaper import start_reaper
 from p2pftl.terminal_text import print_text
@@ -155,8 +155,8 @@ class _ScenarioRun:
         folder: folder of the run
         view: shows the run in the terminal
         interrupts: handles the signals that end the run
-        swarm: carries the participants, None until it is started
-        cores: number of cores that the swarm has
+        executor: carries the participants, None until it is started
+        cores: number of cores that the executor has
         has_started: whether participants have started, so the folder holds results
         federation: the federation if it is known already, after a source task
         line_prefix: text before each of the last lines
@@ -165,12 +165,12 @@ class _ScenarioRun:
 
     scenario: Scenario
     folder: RunFolder
-    executor: str
+    executor_name: str
     address: str | None
     view: RunDisplay
     interrupts: InterruptHandler
     sinks: Sequence[SinkPolicy] = ()
-    swarm: InterruptibleSwarm | None = None
+    executor: InterruptibleExecutor | None = None
     cores: int = 1
     has_started: bool = False
     federation: Federation | None = None
@@ -249,18 +249,18 @@ class _ScenarioRun:
                 self.folder.path,
                 outcome,
                 local_baseline,
-                self.executor,
+                self.executor_name,
                 outcome.earlier_seconds + time.monotonic() - started,
                 self.line_prefix,
             )
         finally:
-            if self.swarm is not None:
-                self.interrupts.run_cleanup(self.swarm.stop)
+            if self.executor is not None:
+                self.interrupts.run_cleanup(self.executor.stop)
 
     def _make_plan(self, federation: Federation) -> Plan:
-        """Start the swarm, prepare the data meanwhile, and return the plan.
+        """Start the executor, prepare the data meanwhile, and return the plan.
 
-        A process of the swarm describes the network, so that this one need not import torch.
+        A process of the executor describes the network, so that this one need not import torch.
 
         Raises:
             P2pftlError: the data or the scenario cannot be used
@@ -283,14 +283,16 @@ class _ScenarioRun:
                 prepared = pool.submit(prepare_data)
             try:
                 with self.interrupts.delay_interrupts():
-                    swarm, self.cores = _start_swarm(
-                        self.executor, self.address, federation, self.view
+                    executor, self.cores = _start_executor(
+                        self.executor_name, self.address, federation, self.view
                     )
-                    self.swarm = InterruptibleSwarm(swarm, self.interrupts.allow_interrupts)
+                    self.executor = InterruptibleExecutor(
+                        executor, self.interrupts.allow_interrupts
+                    )
                 with self.interrupts.allow_interrupts():
                     if not prepared.done():
                         self.view.show_status("preparing data")
-                    return add_network(prepared.result(), self.swarm.run_with_torch)
+                    return add_network(prepared.result(), self.executor.run_with_torch)
             finally:
                 stop.set()
                 # after an interruption: nobody needs the patients that are being drawn
@@ -314,19 +316,19 @@ class _ScenarioRun:
             OpenedSink(sink, self.folder.path / SINKS_FOLDER)
             for sink in (*self.scenario.sinks, *self.sinks)
         ]
-        metrics = _create_metric_sinks(self.executor)
+        metrics = _create_metric_sinks(self.executor_name)
         sinks: list[EventSink] = [self.view, logs, *metrics, *opened_sinks]
-        assert self.swarm is not None
+        assert self.executor is not None
         first = RunPass(
             plan,
             self.folder.path,
-            self.swarm,
+            self.executor,
             self.cores,
             self.interrupts,
             self.view.show_status,
             self.folder.path.absolute() / PREVIEWS_FOLDER,
             self.resume,
-            on_cluster=self.executor == "ray" and self.address not in (None, "local"),
+            on_cluster=self.executor_name == "ray" and self.address not in (None, "local"),
         )
         try:
             outcome = first.run(sinks)
@@ -353,9 +355,9 @@ class _ScenarioRun:
         return outcome, None
 
 
-def _create_metric_sinks(executor: str) -> list[EventSink]:
+def _create_metric_sinks(executor_name: str) -> list[EventSink]:
     """Return the sink that exports metrics through Ray, if Ray runs."""
-    if executor != "ray":
+    if executor_name != "ray":
         return []
     from p2pftl.results.ray_metrics import RayMetrics
 
@@ -378,42 +380,42 @@ class _BaselineProgress:
             )
 
 
-def _start_swarm(
-    executor: str,
+def _start_executor(
+    executor_name: str,
     address: str | None,
     federation: Federation,
     view: RunDisplay,
-) -> tuple[Swarm, int]:
-    """Start a swarm, whose actors may still be starting; return it and its number of cores."""
-    if executor == "local":
-        from p2pftl.simulation.local import LocalSwarm
+) -> tuple[Executor, int]:
+    """Start an executor, whose actors may still be starting; return it and its number of cores."""
+    if executor_name == "local":
+        from p2pftl.simulation.local import LocalExecutor
 
-        return LocalSwarm(), 1
+        return LocalExecutor(), 1
     view.show_status("starting Ray")
-    from p2pftl.simulation.ray.executor import RaySwarm
+    from p2pftl.simulation.ray.executor import RayExecutor
 
     scenario = federation.scenario
     # a task that runs on the CPU reserves no GPU
     on_cpu = "compute.device=cuda" in scenario.task.unsupported
-    swarm = RaySwarm(
+    executor = RayExecutor(
         run=federation.settings.run,
         address=address,
         notice=view.show_status,
         device="cpu" if on_cpu else scenario.compute.device,
     )
-    packing = federation.pack_processes(swarm.cores)
+    packing = federation.pack_processes(executor.cores)
     view.show_status(packing.reason)
-    swarm.start_torch_import(packing.workers)
-    if swarm.dashboard:
-        view.show_dashboard_url(swarm.dashboard)
-    return swarm, swarm.cores
+    executor.start_torch_import(packing.workers)
+    if executor.dashboard:
+        view.show_dashboard_url(executor.dashboard)
+    return executor, executor.cores
 
 
 def _write_run_report(
     folder: Path,
     outcome: PassOutcome,
     local_baseline: PassOutcome | None,
-    executor: str,
+    executor_name: str,
     wall_seconds: float,
     line_prefix: str,
 ) -> int:
@@ -426,7 +428,7 @@ def _write_run_report(
 
     document = outcome.summary.to_dict(
         digest=outcome.digest,
-        executor=executor,
+        executor=executor_name,
         wall_seconds=wall_seconds,
         consensus_distance=outcome.consensus,
         versions=_collect_versions(),

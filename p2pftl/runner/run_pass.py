@@ -34,7 +34,7 @@ from p2pftl.runner.signals import InterruptHandler
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor, incident_events
-from p2pftl.simulation.interfaces import Swarm
+from p2pftl.simulation.interfaces import Executor
 
 MAX_REASONS = 20
 
@@ -75,20 +75,20 @@ class RunPass:
     Attributes:
         plan: plan of the run
         folder: folder of its events, models and checkpoints
-        swarm: carries the participants
-        cores: number of cores that the swarm has
+        executor: carries the participants
+        cores: number of cores that the executor has
         interrupts: handles the signals that end the run
         show_status: shows what the run waits for
         previews: folder for pictures of the studies, None for no pictures
         resume: continue from the last checkpoint in the folder
-        on_cluster: whether the swarm is a Ray cluster that the run has joined
+        on_cluster: whether the executor is a Ray cluster that the run has joined
         has_started: whether the participants have started; an error before that is raised, a later
             one is part of the outcome
     """
 
     plan: Plan
     folder: Path
-    swarm: Swarm
+    executor: Executor
     cores: int
     interrupts: InterruptHandler
     show_status: Callable[[str], None]
@@ -178,7 +178,7 @@ class RunPass:
         factory = plan.make_participant_factory(self.previews, keys, on_cluster=self.on_cluster)
         if factory.settings.encrypt:
             self.show_status("messages are encrypted")
-        first_steps = self.swarm.start(
+        first_steps = self.executor.start(
             replace(factory, ledgers=folder.with_name(PRIVACY_FOLDER)),
             workers,
             CheckpointStore(folder, plan.scenario.checkpoint.every),
@@ -186,7 +186,7 @@ class RunPass:
         )
         return Conductor(
             plan.world,
-            self.swarm,
+            self.executor,
             first_steps,
             incident_events(plan.world.timeline()),
             pause_requested=saver.is_due,
@@ -236,7 +236,7 @@ class RunPass:
                 if not saver.is_due():
                     continue
                 self.interrupts.continue_saving()
-                saver.save(self.swarm, conductor, dispatch.recorder, save_models)
+                saver.save(self.executor, conductor, dispatch.recorder, save_models)
                 if self.interrupts.stop_requested:
                     raise KeyboardInterrupt
 
@@ -251,7 +251,7 @@ class RunPass:
         living = [name for name in twins if not conductor.participants[name].lost]
         folder = self.folder / MODELS_FOLDER
         return save_final_models(
-            self.plan, living, self.swarm, folder, cards, constants, run_digest
+            self.plan, living, self.executor, folder, cards, constants, run_digest
         )
 
 

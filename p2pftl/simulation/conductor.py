@@ -22,10 +22,10 @@ from p2pftl.errors import P2pftlError
 from p2pftl.events import Crashed, Event, IncidentBegan, IncidentEnded, TwinDone, TwinLost
 from p2pftl.protocol.event_queue import StepResult
 from p2pftl.simulation.interfaces import (
+    Executor,
     MessageDelivered,
     ParticipantAdvanced,
     ParticipantsDied,
-    Swarm,
 )
 from p2pftl.simulation.lookahead import IndexedHeap, SafeTimes, compute_reachability
 from p2pftl.world.incidents import Crash
@@ -114,11 +114,11 @@ class ParticipantState:
 
 
 class Conductor:
-    """Advances a swarm through virtual time; iterating over it yields the events in order.
+    """Advances an executor through virtual time; iterating over it yields the events in order.
 
     Args:
         world: links, incidents and topology
-        swarm: carries the participants, which have been started
+        executor: carries the participants, which have been started
         first_steps: first step of each participant
         scripted: incident events that are known before the start
         max_held: number of held events above which participants far ahead have to wait
@@ -141,7 +141,7 @@ class Conductor:
     def __init__(
         self,
         world: World,
-        swarm: Swarm,
+        executor: Executor,
         first_steps: Sequence[StepResult],
         scripted: Sequence[Event] = (),
         *,
@@ -151,7 +151,7 @@ class Conductor:
         saved: Mapping[str, Any] | None = None,
     ) -> None:
         self.world = world
-        self.swarm = swarm
+        self.executor = executor
         self.pause_requested = pause_requested
         self.pause_every = pause_every
         self.participants = {
@@ -203,7 +203,7 @@ class Conductor:
         self._candidates.update(dict.fromkeys(self.names))
         running = self._dispatch()
         while running:
-            for report in self.swarm.wait_for_reports():
+            for report in self.executor.wait_for_reports():
                 if isinstance(report, ParticipantAdvanced):
                     self._handle_advanced(report.step)
                 elif isinstance(report, MessageDelivered):
@@ -213,7 +213,7 @@ class Conductor:
             if not self._pausing and self.pause_requested():
                 self._pausing = self._draining = True
             running = self._dispatch()
-            self.swarm.flush()  # the participants advance while the caller handles the events
+            self.executor.flush()  # the participants advance while the caller handles the events
             yield from self._release_events()
         if not self.paused:
             yield from self.remaining()
@@ -238,7 +238,7 @@ class Conductor:
         """Change the number of rounds of a paused run; no twin may have completed as many."""
         self._rounds = rounds
         twins = [name for name, state in self.participants.items() if not state.lost]
-        self.swarm.end_after([name for name in twins if name != CLOUD], rounds)
+        self.executor.end_after([name for name in twins if name != CLOUD], rounds)
 
     def save_state(self) -> dict[str, Any]:
         """Return what another conductor needs to continue a paused run."""
@@ -379,7 +379,7 @@ class Conductor:
         if next_event_at < until:
             state.advancing_until = until
             self._advancing += 1
-            self.swarm.advance(name, until)
+            self.executor.advance(name, until)
         elif next_event_at >= safe_time:
             self._safe_times.watch(name, next_event_at)
 
@@ -400,7 +400,7 @@ class Conductor:
                 self._candidates.update(dict.fromkeys(self.names))
         self._candidates.update(changed)
 
-    # ------------------------------------------------------------------ reports from the swarm
+    # ------------------------------------------------------------------ reports from the executor
 
     def _handle_advanced(self, step: StepResult) -> None:
         state = self.participants[step.name]
@@ -506,7 +506,7 @@ class Conductor:
             Crashed(t=crash.at, twin=name, incarnation=state.incarnation, scripted=True),
             state.event_count,
         )
-        self.swarm.kill(name)
+        self.executor.kill(name)
         self._revive(name, crash.at + crash.revive_after)
 
     def _handle_died(self, report: ParticipantsDied) -> None:
@@ -559,14 +559,14 @@ class Conductor:
         state = self.participants[name]
         state.incarnation += 1
         try:
-            step = self.swarm.revive(name, state.incarnation, at)
+            step = self.executor.revive(name, state.incarnation, at)
         except P2pftlError as error:
             self._lose(name, at, error.problem)
             return
         state.step = step
         self._collect(state, step)
         if self._rounds is not None and name != CLOUD:
-            self.swarm.end_after([name], self._rounds)
+            self.executor.end_after([name], self._rounds)
 
     def _lose(self, name: str, at: float, reason: str) -> None:
         state = self.participants[name]

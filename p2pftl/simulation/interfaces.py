@@ -48,10 +48,10 @@ class ParticipantsDied:
     reason: str
 
 
-SwarmReport = ParticipantAdvanced | MessageDelivered | ParticipantsDied
+ExecutorReport = ParticipantAdvanced | MessageDelivered | ParticipantsDied
 
 
-class Swarm(Protocol):
+class Executor(Protocol):
     """Runs all participants.
 
     The steps of one participant stay in order; everything else may be reordered.
@@ -106,7 +106,7 @@ class Swarm(Protocol):
         """Send the calls of `advance` that were collected; `wait_for_reports` does so too."""
         ...
 
-    def wait_for_reports(self) -> Sequence[SwarmReport]:
+    def wait_for_reports(self) -> Sequence[ExecutorReport]:
         """Wait for reports, and return at least one.
 
         A step is reported before the delivery of its messages.

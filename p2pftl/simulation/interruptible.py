@@ -1,4 +1,4 @@
-"""Wraps a swarm so that Ctrl-C interrupts it only while the caller waits for it."""
+"""Wraps an executor so that Ctrl-C interrupts it only while the caller waits for it."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ from pathlib import Path
 from p2pftl.params import Vector
 from p2pftl.protocol.event_queue import StepResult
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
-from p2pftl.simulation.interfaces import Swarm, SwarmReport, T
+from p2pftl.simulation.interfaces import Executor, ExecutorReport, T
 from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder
 
 
-class InterruptibleSwarm:
-    """Passes all calls on to another swarm.
+class InterruptibleExecutor:
+    """Passes all calls on to another executor.
 
     Calls that take long run within `allow_interrupt()`. An interruption anywhere else could make
     the conductor lose an event.
 
     Args:
-        swarm: the swarm that runs the participants
+        executor: the executor that runs the participants
         allow_interrupt: returns a context in which Ctrl-C raises KeyboardInterrupt
     """
 
     def __init__(
-        self, swarm: Swarm, allow_interrupt: Callable[[], AbstractContextManager[None]]
+        self, executor: Executor, allow_interrupt: Callable[[], AbstractContextManager[None]]
     ) -> None:
-        self.swarm = swarm
+        self.executor = executor
         self.allow_interrupt = allow_interrupt
 
     def run_with_torch(self, function: Callable[[], T]) -> T:
         with self.allow_interrupt():
-            return self.swarm.run_with_torch(function)
+            return self.executor.run_with_torch(function)
 
     def start(
         self,
@@ -42,44 +42,44 @@ class InterruptibleSwarm:
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
         with self.allow_interrupt():
-            return self.swarm.start(build_participant, worker_groups, store, checkpoint)
+            return self.executor.start(build_participant, worker_groups, store, checkpoint)
 
     def save_checkpoint(self, folder: Path) -> dict[str, str]:
         with self.allow_interrupt():
-            return self.swarm.save_checkpoint(folder)
+            return self.executor.save_checkpoint(folder)
 
     def advance(self, name: str, until: float) -> None:
-        self.swarm.advance(name, until)
+        self.executor.advance(name, until)
 
     def flush(self) -> None:
-        self.swarm.flush()
+        self.executor.flush()
 
-    def wait_for_reports(self) -> Sequence[SwarmReport]:
+    def wait_for_reports(self) -> Sequence[ExecutorReport]:
         with self.allow_interrupt():
-            return self.swarm.wait_for_reports()
+            return self.executor.wait_for_reports()
 
     def kill(self, name: str) -> None:
-        self.swarm.kill(name)
+        self.executor.kill(name)
 
     def revive(self, name: str, incarnation: int, at: float) -> StepResult:
         with self.allow_interrupt():
-            return self.swarm.revive(name, incarnation, at)
+            return self.executor.revive(name, incarnation, at)
 
     def end_after(self, names: Sequence[str], rounds: int) -> None:
         with self.allow_interrupt():
-            self.swarm.end_after(names, rounds)
+            self.executor.end_after(names, rounds)
 
     def vector(self, name: str) -> Vector:
         with self.allow_interrupt():
-            return self.swarm.vector(name)
+            return self.executor.vector(name)
 
     def best_vector(self, name: str) -> Vector | None:
         with self.allow_interrupt():
-            return self.swarm.best_vector(name)
+            return self.executor.best_vector(name)
 
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
         with self.allow_interrupt():
-            return self.swarm.query_models(name, query)
+            return self.executor.query_models(name, query)
 
     def stop(self) -> None:
-        self.swarm.stop()
+        self.executor.stop()

@@ -11,11 +11,11 @@ import numpy as np
 from p2pftl.params import Vector
 from p2pftl.protocol.event_queue import Envelope, StepResult
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
-from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced, SwarmReport, T
+from p2pftl.simulation.interfaces import ExecutorReport, MessageDelivered, ParticipantAdvanced, T
 from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder, Worker
 
 
-class LocalSwarm:
+class LocalExecutor:
     """Runs one participant at a time.
 
     Args:
@@ -56,7 +56,7 @@ class LocalSwarm:
     def flush(self) -> None:
         pass
 
-    def wait_for_reports(self) -> Sequence[SwarmReport]:
+    def wait_for_reports(self) -> Sequence[ExecutorReport]:
         if self._lost:
             reports, self._lost = self._lost, []
             return reports

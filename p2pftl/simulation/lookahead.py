@@ -8,7 +8,7 @@ own safe time plus its reaction time, whichever is earlier.
 Over single links (`LookaheadGraph`) this is a shortest-path problem whose lengths change all the
 time; only what depends on a change is computed again (Ramalingam and Reps 1996). Where every twin
 can send to every other with the same latency (a crowd), and for messages through the cloud, a few
-minimum values are enough. So an update does not get slower as the swarm grows.
+minimum values are enough. So an update does not get slower as the executor grows.
 """
 
 from __future__ import annotations

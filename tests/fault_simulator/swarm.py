@@ -15,10 +15,10 @@ from p2pftl.params import Vector
 from p2pftl.protocol.event_queue import Envelope, StepResult
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.interfaces import (
+    ExecutorReport,
     MessageDelivered,
     ParticipantAdvanced,
     ParticipantsDied,
-    SwarmReport,
     T,
 )
 from p2pftl.simulation.worker import AdvanceOrder, ModelQuery, ParticipantBuilder, Worker
@@ -109,7 +109,7 @@ class SimulatedProcesses:
         self._reached: dict[str, float] = {}  # virtual time of each participant's last event
         self._undelivered: dict[MessageId, Transfer] = {}  # reported as sent, not as delivered
         self._delivered_early: set[MessageId] = set()
-        self._reports: list[SwarmReport] = []
+        self._reports: list[ExecutorReport] = []
         self._actions = 0
 
     def run_with_torch(self, function: Callable[[], T]) -> T:
@@ -148,7 +148,7 @@ class SimulatedProcesses:
     def flush(self) -> None:
         pass
 
-    def wait_for_reports(self) -> Sequence[SwarmReport]:
+    def wait_for_reports(self) -> Sequence[ExecutorReport]:
         while not self._reports:
             self._actions += 1
             if self._actions > MAX_ACTIONS:

@@ -25,7 +25,7 @@ from p2pftl.protocol.transport.messages import (
 from p2pftl.protocol.transport.round_proofs import pack_proofs
 from p2pftl.rng import make_generator
 from p2pftl.simulation.conductor import Conductor, incident_events
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.state_codec import pack_state
 from p2pftl.strategies.mixing import Similarity
 from p2pftl.strategies.pace import Synchronous
@@ -149,7 +149,7 @@ def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
     generator = make_generator(seed, "fuzzing", mode)
     toy = _vary_toy(draw_scenario(seed).toy, generator)
     run = FuzzedRun(toy, choose(generator, toy.names), mode, generator)
-    swarm = LocalSwarm()
+    swarm = LocalExecutor()
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         first = swarm.start(run, [toy.names], MemoryStore(Path()))

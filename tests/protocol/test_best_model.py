@@ -10,14 +10,14 @@ from p2pftl.protocol.twin import Twin
 from p2pftl.results.run_state import RunState
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from tests.toys import Judged, Pull, Toy, Validated, storm, toy
 
 
 def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:
     """Run a toy; return its twins and what the events say of them."""
-    swarm, state = LocalSwarm(), RunState()
+    swarm, state = LocalExecutor(), RunState()
     first = swarm.start(run, [run.names], CheckpointStore(folder, every=2))
     for event in Conductor(run.world, swarm, first):
         state.feed(event)

@@ -23,7 +23,7 @@ from p2pftl.protocol.cloud_state import CloudState
 from p2pftl.protocol.event_queue import Envelope
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.registry import find_policy, list_policies
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.codecs import Dense, TopK
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import AllNeighbours, NoPartners
@@ -445,7 +445,7 @@ def test_a_crashed_cloud_comes_back_as_its_second_incarnation_and_is_believed(
 
 
 def test_the_cloud_does_not_crash_when_all_is_over(tmp_path: Path) -> None:
-    class Unkillable(LocalSwarm):
+    class Unkillable(LocalExecutor):
         def kill(self, name: str) -> None:
             raise AssertionError(name)
 

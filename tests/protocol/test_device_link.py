@@ -30,7 +30,7 @@ from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.mixing import Metropolis, Similarity
 from p2pftl.strategies.pace import Asynchronous, Synchronous
@@ -337,7 +337,7 @@ def test_push_sum_loses_no_mass_to_a_twin_that_withholds_for_a_while(tmp_path: P
     run = toy(
         Complete(twins=4).build(1), rounds=25, aggregator=PushSum(), mirror=Ward(troubles=BROKEN)
     )
-    swarm = LocalSwarm()
+    swarm = LocalExecutor()
     events = list(
         Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
     )
@@ -697,7 +697,7 @@ def test_a_device_that_was_just_installed_is_not_heard_before_its_first_days() -
 # ---------------------------------------------------------------------- what peers learn
 
 
-class Wiretap(LocalSwarm):
+class Wiretap(LocalExecutor):
     """Keeps every message."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from p2pftl.protocol.secure_aggregation.pairwise import (
 )
 from p2pftl.protocol.secure_twin import SecureTwin
 from p2pftl.protocol.transport.messages import MessageHeader, hash_payload, read_message_header
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import AgeWeighted, NeighbourhoodFedAvg, WeightedMean
 from p2pftl.strategies.keep import ReplaceOwn
 from p2pftl.strategies.pace import Synchronous
@@ -275,7 +275,7 @@ def test_values_beyond_fixed_point_stay_out_of_the_sums(tmp_path: Path) -> None:
 
 
 def test_a_member_with_wrong_masks_spoils_no_model(tmp_path: Path) -> None:
-    class WrongKeys(LocalSwarm):
+    class WrongKeys(LocalExecutor):
         def start(self, *arguments: Any) -> Any:  # type: ignore[override]
             steps = super().start(*arguments)
             twin: Any = self.worker.members["ct-05"]

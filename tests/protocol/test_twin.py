@@ -26,7 +26,7 @@ from p2pftl.registry import find_policy, list_policies
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.interfaces import MessageDelivered
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.codecs import Dense, Half, TopK
 from p2pftl.strategies.mixing import Metropolis, Uniform
@@ -292,7 +292,7 @@ def test_top_k_keeps_the_mean_whatever_is_lost(tmp_path: Path) -> None:
 def test_what_nobody_heard_does_not_count_as_told(tmp_path: Path) -> None:
     away = [Partition((("ct-01",),), 0.0, None)]
     run = toy(rounds=3, rate=0.5, task=Together, codec=TopK(), incidents=away, pace=Asynchronous())
-    swarm = LocalSwarm()
+    swarm = LocalExecutor()
     list(Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path))))
     lone, other = (swarm.worker.members[name] for name in ("ct-01", "ct-02"))
     assert (lone.last_sent == lone.model.initial).all()  # type: ignore[attr-defined]
@@ -498,7 +498,7 @@ def test_a_twin_that_comes_back_when_all_is_over_takes_the_mean_of_its_partners_
 # ---------------------------------------------------------------------- push-sum
 
 
-class Tapped(LocalSwarm):
+class Tapped(LocalExecutor):
     """Keeps the header and the values of every message that was delivered."""
 
     def start(self, *brief: Any) -> list[StepResult]:

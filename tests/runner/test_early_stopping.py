@@ -21,7 +21,7 @@ from p2pftl.runner.early_stopping import EarlyStopping
 from p2pftl.scenario.schema import StopSection
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
 from p2pftl.simulation.conductor import Conductor, incident_events
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.world.incidents import Crash, Join, Leave, Outage
 from p2pftl.world.links import Link
@@ -81,13 +81,13 @@ def play_with_stop(
     while True:
         if conductor is None or steps is not None:
             draw = None if shuffle is None else np.random.default_rng(shuffle + len(events))
-            swarm, checkpoint = LocalSwarm(shuffle=draw), history.load_newest()
+            executor, checkpoint = LocalExecutor(shuffle=draw), history.load_newest()
             names = [name for name in run.names if checkpoint is None or name in checkpoint.files]
             asked = iter(range(steps or 1_000_000))
             conductor = Conductor(
                 run.world,
-                swarm,
-                swarm.start(run, [names], CheckpointStore(folder / "revival"), checkpoint),
+                executor,
+                executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint),
                 scripted,
                 pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
                 pause_every=0.5 * run.terms.evaluate,  # the time of a fit
@@ -106,7 +106,7 @@ def play_with_stop(
             stopping(early_end)
         if steps is not None:
             target = history.create_folder()
-            files = swarm.save_checkpoint(target)
+            files = executor.save_checkpoint(target)
             history.commit(Checkpoint(target, files, conductor.save_state()))
 
 

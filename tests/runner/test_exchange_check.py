@@ -11,7 +11,7 @@ import pytest
 
 from p2pftl.events import Event, MessageReceived, MessageRefused, MessageSent, RunPlanned
 from p2pftl.runner.exchange_check import ExchangeCheck
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.world.device_incidents import HuDrift
 from p2pftl.world.incidents import Incident, SlowScanner
@@ -110,7 +110,7 @@ def test_without_a_barrier_only_messages_of_the_last_round_may_all_be_late() -> 
 def test_no_scripted_storm_is_a_failure(tmp_path: Path, run: Callable[..., Toy], pace: Any) -> None:
     made = run(pace=pace)
     fold = ExchangeCheck(lockstep=pace.lockstep, incidents=made.world.incidents)
-    outcome = conduct(made, LocalSwarm(), tmp_path, watch=fold)
+    outcome = conduct(made, LocalExecutor(), tmp_path, watch=fold)
     assert outcome.of(MessageRefused)
     assert fold.reasons == []
 

@@ -22,7 +22,7 @@ from p2pftl.runner.run_folder import STATE_FOLDER
 from p2pftl.runner.signals import TIME_LIMIT_EXIT_CODE
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, write_state_file
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.state_codec import pack_state
 from tests.runs import (
     COMMAND,
@@ -207,7 +207,7 @@ def test_more_rounds_can_be_interrupted_before_they_begin(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(LocalSwarm, "start", interrupt)
+        patch.setattr(LocalExecutor, "start", interrupt)
         here("--resume", copy, "--set", "rounds=5", out=copy)
     assert "continuing after round" in here("--resume", copy, out=copy).out
 

@@ -28,7 +28,7 @@ from p2pftl.protocol.twin import Twin
 from p2pftl.registry import find_policy, list_policies
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.worker import Worker
 from p2pftl.state_codec import STATE_MAGIC, STATE_PREFIX, STATE_SCHEMA
 from p2pftl.strategies.pace import Asynchronous, Synchronous
@@ -297,9 +297,9 @@ def test_a_state_that_began_with_another_model_is_e502() -> None:
 @pytest.mark.parametrize("every", [1, 3])
 def test_a_crash_costs_the_rounds_since_the_last_saved_state(every: int, tmp_path: Path) -> None:
     run = toy(rounds=8, rate=0.1, pace=Asynchronous(), incidents=[Crash("ct-03", 2.7, 1.0)])
-    swarm = LocalSwarm()
-    first = swarm.start(run, [run.names], CheckpointStore(tmp_path, every))
-    events = list(Conductor(run.world, swarm, first))
+    executor = LocalExecutor()
+    first = executor.start(run, [run.names], CheckpointStore(tmp_path, every))
+    events = list(Conductor(run.world, executor, first))
     (revived,) = [event for event in events if isinstance(event, facts.Revived)]
     assert revived.round == (5 if every == 1 else 3)
     rounds = [

@@ -22,12 +22,12 @@ from p2pftl.rng import make_generator
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import MAX_REVIVALS, Conductor, incident_events
 from p2pftl.simulation.interfaces import (
+    ExecutorReport,
     MessageDelivered,
     ParticipantAdvanced,
     ParticipantsDied,
-    SwarmReport,
 )
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import Epidemic, NoPartners, RandomNeighbours
@@ -43,7 +43,7 @@ PACES = pytest.mark.parametrize(
 )
 
 
-class Watched(LocalSwarm):
+class Watched(LocalExecutor):
     """Asserts that nobody was told to go beyond a message that was still to come.
 
     Counts who is busy at once.
@@ -66,7 +66,7 @@ class Watched(LocalSwarm):
         return super()._deliver(turn)
 
 
-class Frail(LocalSwarm):
+class Frail(LocalExecutor):
     """Participants that die when told to advance for the n-th time: name -> those n, counted over
     all lives.
     """
@@ -82,7 +82,7 @@ class Frail(LocalSwarm):
         self.deaths, self.revivable = deaths, revivable
         self.advanced: Counter[str] = Counter()
 
-    def wait_for_reports(self) -> Sequence[SwarmReport]:
+    def wait_for_reports(self) -> Sequence[ExecutorReport]:
         for name, _ in self._orders:
             if self.advanced[name] + 1 in self.deaths.get(name, ()):
                 self.advanced[name] += 1
@@ -117,22 +117,22 @@ def test_no_message_ever_arrives_in_its_receivers_past(
 
 
 def test_all_fits_of_a_round_may_run_at_once(tmp_path: Path) -> None:
-    swarm = Watched(shuffle=np.random.default_rng(0))
-    conduct(toy(Complete(twins=6).build(1)), swarm, tmp_path)
-    assert swarm.busiest == 6
+    executor = Watched(shuffle=np.random.default_rng(0))
+    conduct(toy(Complete(twins=6).build(1)), executor, tmp_path)
+    assert executor.busiest == 6
 
 
 def test_unequal_scanners_do_not_take_turns(tmp_path: Path) -> None:
     """While the slow hub fits, its fast leaves go on."""
-    swarm = Watched(shuffle=np.random.default_rng(0))
+    executor = Watched(shuffle=np.random.default_rng(0))
     run = toy(
         Star(twins=5).build(1),
         pace=Asynchronous(),
         speeds={"ct-01": 0.1, "ct-02": 2.0, "ct-03": 3.0},
         rounds=6,
     )
-    conduct(run, swarm, tmp_path)
-    assert swarm.busiest >= 4
+    conduct(run, executor, tmp_path)
+    assert executor.busiest >= 4
 
 
 def test_twins_without_links_between_them_never_wait(tmp_path: Path) -> None:
@@ -170,7 +170,7 @@ def test_who_can_never_go_on_is_named() -> None:
         for name in ("a", "b")
     ]
     with pytest.raises(RuntimeError, match="virtual time stands still: a, b wait"):
-        list(Conductor(run.world, LocalSwarm(), stuck))
+        list(Conductor(run.world, LocalExecutor(), stuck))
 
 
 # ---------------------------------------------------------------------- the stream of events
@@ -188,9 +188,9 @@ def test_events_leave_in_the_order_of_time_and_name(pace: Any, tmp_path: Path) -
 def test_events_leave_as_soon_as_nothing_earlier_can_come(pace: Any, tmp_path: Path) -> None:
     """Not all at the end: the live view lives from it."""
     run = toy(rounds=10, pace=pace)
-    swarm = LocalSwarm()
+    executor = LocalExecutor()
     conductor = Conductor(
-        run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path))
+        run.world, executor, executor.start(run, [run.names], CheckpointStore(tmp_path))
     )
     held = [len(conductor._heap) for _ in conductor]
     assert max(held[: len(held) // 2]) < len(held) / 4
@@ -201,10 +201,10 @@ def test_events_leave_as_soon_as_nothing_earlier_can_come(pace: Any, tmp_path: P
 def test_an_interrupted_run_told_the_beginning_of_the_whole_one(
     pace: Any, after: int, tmp_path: Path
 ) -> None:
-    class Interrupted(LocalSwarm):
+    class Interrupted(LocalExecutor):
         left = after
 
-        def wait_for_reports(self) -> Sequence[SwarmReport]:
+        def wait_for_reports(self) -> Sequence[ExecutorReport]:
             self.left -= 1
             if self.left < 0:
                 raise KeyboardInterrupt
@@ -212,11 +212,11 @@ def test_an_interrupted_run_told_the_beginning_of_the_whole_one(
 
     run, told = storm(pace=pace), list[Event]()
     whole = play(run, tmp_path).events
-    swarm = Interrupted()
+    executor = Interrupted()
     conductor = Conductor(
         run.world,
-        swarm,
-        swarm.start(run, [run.names], CheckpointStore(tmp_path)),
+        executor,
+        executor.start(run, [run.names], CheckpointStore(tmp_path)),
         incident_events(run.world.timeline()),
     )
     with pytest.raises(KeyboardInterrupt):
@@ -315,10 +315,10 @@ def test_who_dies_is_revived_and_the_run_is_degraded(
     pace: Any, shuffle: int, tmp_path: Path
 ) -> None:
     run = toy(rounds=10, rate=0.1, pace=pace, link=Link(jitter=0.2, loss=0.05))
-    swarm = Frail(
+    executor = Frail(
         {"ct-03": [9], "ct-04": [9], "ct-07": [4, 11]}, shuffle=np.random.default_rng(shuffle)
     )
-    outcome = conduct(run, swarm, tmp_path)
+    outcome = conduct(run, executor, tmp_path)
     crashed = Counter(event.twin for event in outcome.of(facts.Crashed) if not event.scripted)
     assert crashed == {"ct-03": 1, "ct-04": 1, "ct-07": 2}
     assert Counter(event.twin for event in outcome.of(facts.Revived)) == crashed
@@ -423,11 +423,13 @@ def test_who_is_far_ahead_waits_when_too_many_events_are_held_back(
     """
 
     def told(run: Toy, held: int) -> tuple[list[Event], int]:
-        swarm = LocalSwarm(shuffle=None if shuffle is None else np.random.default_rng(shuffle))
-        first = swarm.start(run, [run.names], CheckpointStore(tmp_path))
+        executor = LocalExecutor(
+            shuffle=None if shuffle is None else np.random.default_rng(shuffle)
+        )
+        first = executor.start(run, [run.names], CheckpointStore(tmp_path))
         conductor, most, events = (
             Conductor(
-                run.world, swarm, first, incident_events(run.world.timeline()), max_held=held
+                run.world, executor, first, incident_events(run.world.timeline()), max_held=held
             ),
             0,
             list[Event](),
@@ -475,11 +477,11 @@ def test_the_work_per_event_does_not_grow_with_the_number_of_twins(
             ):
                 count[message.f_code.co_name] += 1
 
-        swarm = LocalSwarm()
+        executor = LocalExecutor()
         conductor = Conductor(
             run.world,
-            swarm,
-            swarm.start(run, [run.names], CheckpointStore(tmp_path / str(twins), every=3)),
+            executor,
+            executor.start(run, [run.names], CheckpointStore(tmp_path / str(twins), every=3)),
         )
         sys.setprofile(watch)
         try:

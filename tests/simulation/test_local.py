@@ -10,7 +10,7 @@ import pytest
 from p2pftl.protocol.event_queue import Envelope
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import AgeWeighted, PushSum, WeightedMean
 from p2pftl.strategies.codecs import Half
 from p2pftl.strategies.mixing import Uniform
@@ -62,20 +62,23 @@ def test_another_seed_is_another_run(tmp_path: Path) -> None:
     assert len({play(toy(seed=seed, rounds=2), tmp_path).digest for seed in range(3)}) == 3
 
 
-def test_a_swarm_can_be_started_again(tmp_path: Path) -> None:
+def test_an_executor_can_be_started_again(tmp_path: Path) -> None:
     from tests.toys import conduct
 
-    swarm, run = LocalSwarm(), storm(pace=Synchronous(4.0))
-    assert conduct(run, swarm, tmp_path / "a").digest == conduct(run, swarm, tmp_path / "b").digest
+    executor, run = LocalExecutor(), storm(pace=Synchronous(4.0))
+    assert (
+        conduct(run, executor, tmp_path / "a").digest
+        == conduct(run, executor, tmp_path / "b").digest
+    )
 
 
 def test_answers_carry_no_tensors(tmp_path: Path) -> None:
-    swarm, run = LocalSwarm(), toy()
-    swarm.start(run, [run.names], CheckpointStore(tmp_path))
-    swarm.advance("ct-01", 1.0)
-    swarm.wait_for_reports()  # a fit has begun
-    swarm.advance("ct-01", 1.0)
-    answer, *delivered = swarm.wait_for_reports()
+    executor, run = LocalExecutor(), toy()
+    executor.start(run, [run.names], CheckpointStore(tmp_path))
+    executor.advance("ct-01", 1.0)
+    executor.wait_for_reports()  # a fit has begun
+    executor.advance("ct-01", 1.0)
+    answer, *delivered = executor.wait_for_reports()
     assert isinstance(answer, ParticipantAdvanced)
     assert [parcel.payload for parcel in answer.step.envelopes] == [None, None]
     assert {report.receiver for report in delivered if isinstance(report, MessageDelivered)} == {
@@ -85,15 +88,15 @@ def test_answers_carry_no_tensors(tmp_path: Path) -> None:
 
 
 def test_messages_to_somebody_gone_are_reported_lost(tmp_path: Path) -> None:
-    swarm, run = LocalSwarm(), toy()
-    swarm.start(run, [run.names], CheckpointStore(tmp_path))
-    swarm.kill("ct-02")
-    swarm.advance("ct-01", 1.0)
-    swarm.wait_for_reports()  # a fit has begun
-    swarm.advance("ct-01", 1.0)
+    executor, run = LocalExecutor(), toy()
+    executor.start(run, [run.names], CheckpointStore(tmp_path))
+    executor.kill("ct-02")
+    executor.advance("ct-01", 1.0)
+    executor.wait_for_reports()  # a fit has begun
+    executor.advance("ct-01", 1.0)
     assert {
         (report.receiver, report.lost)
-        for report in swarm.wait_for_reports()
+        for report in executor.wait_for_reports()
         if isinstance(report, MessageDelivered)
     } == {
         ("ct-02", True),
@@ -102,8 +105,8 @@ def test_messages_to_somebody_gone_are_reported_lost(tmp_path: Path) -> None:
 
 
 def test_the_cloud_has_no_parameters(tmp_path: Path) -> None:
-    swarm, run = LocalSwarm(), storm()
-    swarm.start(run, [run.names], CheckpointStore(tmp_path))
+    executor, run = LocalExecutor(), storm()
+    executor.start(run, [run.names], CheckpointStore(tmp_path))
     with pytest.raises(KeyError):
-        swarm.vector(CLOUD)
+        executor.vector(CLOUD)
     assert Envelope(CLOUD, "ct-01", (1.0,), 3, b"", None).envelope_id == (CLOUD, 3)

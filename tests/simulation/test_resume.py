@@ -12,7 +12,7 @@ import pytest
 from p2pftl.events import Event
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
 from p2pftl.simulation.conductor import Conductor, incident_events
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.codecs import TopK
 from p2pftl.strategies.pace import Asynchronous, Synchronous
@@ -35,14 +35,14 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
     scripted = incident_events(run.world.timeline())
     while True:
         draw = None if shuffle is None else np.random.default_rng(shuffle + len(events))
-        swarm = LocalSwarm(shuffle=draw)
+        executor = LocalExecutor(shuffle=draw)
         checkpoint = history.load_newest()
         names = [name for name in run.names if checkpoint is None or name in checkpoint.files]
-        first = swarm.start(run, [names], CheckpointStore(folder / "revival"), checkpoint)
+        first = executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint)
         asked = iter(range(steps))
         conductor = Conductor(
             run.world,
-            swarm,
+            executor,
             first,
             scripted,
             pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
@@ -52,7 +52,7 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
         if not conductor.paused:
             break
         target = history.create_folder()
-        files = swarm.save_checkpoint(target)
+        files = executor.save_checkpoint(target)
         history.commit(Checkpoint(target, files, conductor.save_state()))
     return make_outcome(events, conductor)
 

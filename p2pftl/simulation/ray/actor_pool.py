@@ -1,4 +1,4 @@
-"""The actors of a swarm: starts them, places them on machines, and ends them reliably."""
+"""The actors of an executor: starts them, places them on machines, and ends them reliably."""
 
 from __future__ import annotations
 

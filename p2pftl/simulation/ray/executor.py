@@ -26,10 +26,10 @@ from p2pftl.protocol.event_queue import StepResult
 from p2pftl.protocol.security.keys import PrivateKeys
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.interfaces import (
+    ExecutorReport,
     MessageDelivered,
     ParticipantAdvanced,
     ParticipantsDied,
-    SwarmReport,
     T,
 )
 from p2pftl.simulation.ray.actor import ActorFailure, ActorMoves, ActorNews, MessageId
@@ -50,7 +50,7 @@ ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a mess
 MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
 
 
-class RaySwarm:
+class RayExecutor:
     """Runs the participants as Ray actors.
 
     Args:
@@ -81,7 +81,7 @@ class RaySwarm:
         self._moved: list[str] = []  # participants that got another actor since the start
         self._orders: dict[int, list[AdvanceOrder]] = {}
         self._awaited: dict[Any, int] = {}  # reference to the next news -> actor number
-        self._reports: list[SwarmReport] = []
+        self._reports: list[ExecutorReport] = []
         self._in_flight: dict[MessageId, str] = {}  # message -> receiver
         # messages that arrived before their sender reported them
         self._delivered_early: set[MessageId] = set()
@@ -141,7 +141,7 @@ class RaySwarm:
         store: CheckpointStore,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
-        """Start one actor for each worker group, see `Swarm.start`.
+        """Start one actor for each worker group, see `Executor.start`.
 
         Actors of an earlier start that still answer are used again.
 
@@ -305,7 +305,7 @@ class RaySwarm:
     def flush(self) -> None:
         self._send_orders()
 
-    def wait_for_reports(self) -> Sequence[SwarmReport]:
+    def wait_for_reports(self) -> Sequence[ExecutorReport]:
         self._send_orders()
         idle_since = time.monotonic()
         while not self._reports:
@@ -420,7 +420,7 @@ class RaySwarm:
         return vector
 
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
-        """Call `query` in the actor of a twin, see `Swarm.query_models`."""
+        """Call `query` in the actor of a twin, see `Executor.query_models`."""
         results: list[T] = self._ask_actor_of(name, "query_models", query)
         return results
 

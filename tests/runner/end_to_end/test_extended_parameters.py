@@ -93,9 +93,9 @@ def test_a_run_with_entries_behind_the_model_is_the_same_whatever_the_order(
 
 
 def wired(run: Toy, folder: Path) -> list[Envelope]:
-    swarm = Wire()
-    conduct(run, swarm, folder)
-    return swarm.messages
+    executor = Wire()
+    conduct(run, executor, folder)
+    return executor.messages
 
 
 @pytest.mark.parametrize("transfer", [Full(), Head()], ids=repr)

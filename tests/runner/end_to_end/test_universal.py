@@ -91,15 +91,15 @@ def run_summary(file: Path, *more: str) -> dict[str, Any]:
 
 def tapped(file: Path, *changes: str) -> tuple[Any, list[Envelope], dict[str, Vector]]:
     plan = compile_plan(load_scenario(file, changes)).prepare_data(lambda done, of: None)
-    swarm = Wire()
-    first = swarm.start(
+    executor = Wire()
+    first = executor.start(
         plan.make_participant_factory(None),
         plan.pack_processes(1).workers,
         CheckpointStore(file.parent / "state"),
     )
-    for _ in Conductor(plan.world, swarm, first):
+    for _ in Conductor(plan.world, executor, first):
         pass
-    return plan, swarm.messages, {name: swarm.vector(name) for name in plan.topology.names}
+    return plan, executor.messages, {name: executor.vector(name) for name in plan.topology.names}
 
 
 def test_stage_by_stage_from_masked_images_to_a_universal_encoder(make: Make) -> None:

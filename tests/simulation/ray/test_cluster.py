@@ -26,7 +26,7 @@ from p2pftl.errors import DataError
 from p2pftl.events import Event
 from p2pftl.simulation import processes
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.ray.executor import RaySwarm
+from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.world.topologies import Ring
 from tests.private_data import write_private_scenario
@@ -75,38 +75,38 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def swarm(cluster: Cluster) -> Iterator[RaySwarm]:
-    started = RaySwarm(run="cluster", address=cluster.address)
+def executor(cluster: Cluster) -> Iterator[RayExecutor]:
+    started = RayExecutor(run="cluster", address=cluster.address)
     yield started
     started.stop()
 
 
-def where(swarm: RaySwarm, run: Toy) -> dict[str, str]:
-    return {name: swarm.machine(name) for name in run.names}
+def where(executor: RayExecutor, run: Toy) -> dict[str, str]:
+    return {name: executor.machine(name) for name in run.names}
 
 
 def test_crews_are_spread_over_the_machines_and_the_bytes_are_those_of_one_process(
-    cluster: Cluster, swarm: RaySwarm, tmp_path: Path
+    cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(SIX, rounds=5, rate=0.2, pace=Asynchronous())
-    outcome = conduct(run, swarm, tmp_path / "ray", crews=PAIRS)
+    outcome = conduct(run, executor, tmp_path / "ray", crews=PAIRS)
     assert outcome.digest == play(run, tmp_path / "local").digest
     assert not outcome.degraded
-    assert sorted(Counter(where(swarm, run).values()).values()) == [2, 2, 2]
-    assert swarm.cores == 6
+    assert sorted(Counter(where(executor, run).values()).values()) == [2, 2, 2]
+    assert executor.cores == 6
 
 
 def test_who_has_data_on_a_machine_lives_there_and_shares_a_process_with_nobody_from_elsewhere(
-    cluster: Cluster, swarm: RaySwarm, tmp_path: Path
+    cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(SIX, rounds=2)
-    swarm.start(run, [run.names[:3], run.names[3:]], CheckpointStore(tmp_path))
+    executor.start(run, [run.names[:3], run.names[3:]], CheckpointStore(tmp_path))
     hospital = next(one["NodeID"] for one in ray.nodes() if "ct-05" in one["Resources"])
-    assert where(swarm, run)["ct-05"] == hospital
-    assert [name for name in run.names if swarm.process(name) == swarm.process("ct-05")] == [
+    assert where(executor, run)["ct-05"] == hospital
+    assert [name for name in run.names if executor.process(name) == executor.process("ct-05")] == [
         "ct-05"
     ]
-    assert swarm.process("ct-04") == swarm.process("ct-06")
+    assert executor.process("ct-04") == executor.process("ct-06")
 
 
 class Elsewhere:
@@ -122,13 +122,13 @@ class Elsewhere:
 
 
 def test_studies_that_are_not_there_are_one_error_that_names_the_machine(
-    swarm: RaySwarm, tmp_path: Path
+    executor: RayExecutor, tmp_path: Path
 ) -> None:
     with pytest.raises(
         DataError,
         match=r"E301 .*ct-03, ct-04: .* not there on the machine \d+\.\d+\.\d+\.\d+; .*--resources",
     ) as caught:
-        swarm.start(Elsewhere(toy(SIX)), PAIRS, CheckpointStore(tmp_path))  # type: ignore[arg-type]
+        executor.start(Elsewhere(toy(SIX)), PAIRS, CheckpointStore(tmp_path))  # type: ignore[arg-type]
     assert "DOE" not in str(caught.value)
 
 
@@ -186,7 +186,7 @@ def test_messages_between_actors_are_sealed_by_default_and_the_digest_stays(
 
 
 def test_a_lost_machine_is_survived_and_named(
-    cluster: Cluster, swarm: RaySwarm, tmp_path: Path
+    cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(SIX, rounds=LONG, rate=0.1, pace=Synchronous(4.0))
     left = Counter(rounds=12)
@@ -198,24 +198,24 @@ def test_a_lost_machine_is_survived_and_named(
             left["rounds"] = -1
             lost.update(
                 name
-                for name, machine in where(swarm, run).items()
+                for name, machine in where(executor, run).items()
                 if machine == cluster.spare.node_id
             )
             cluster.remove_node(cluster.spare, allow_graceful=False)
 
-    outcome = conduct(run, swarm, tmp_path, crews=PAIRS, watch=watch)
+    outcome = conduct(run, executor, tmp_path, crews=PAIRS, watch=watch)
     assert len(lost) == 2
     assert {(event.twin, event.rounds) for event in outcome.of(events.TwinDone)} == {
         (name, LONG) for name in run.names
     }
     assert {event.twin for event in outcome.of(events.Revived)} == lost
     assert {f"{name} died: its machine is gone" for name in lost} <= set(outcome.degraded)
-    assert cluster.spare.node_id not in where(swarm, run).values()
-    assert len({swarm.process(name) for name in lost}) == 1
+    assert cluster.spare.node_id not in where(executor, run).values()
+    assert len({executor.process(name) for name in lost}) == 1
 
 
 def test_who_may_live_on_a_lost_machine_only_is_lost_and_the_others_finish(
-    cluster: Cluster, swarm: RaySwarm, tmp_path: Path
+    cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
     hospital = next(
         one for one in cluster.list_all_nodes() if "ct-05" in (one._ray_params.resources or {})
@@ -230,7 +230,7 @@ def test_who_may_live_on_a_lost_machine_only_is_lost_and_the_others_finish(
             cluster.remove_node(hospital, allow_graceful=False)
 
     outcome = conduct(
-        run, swarm, tmp_path, crews=[PAIRS[0], PAIRS[1], ("ct-05",), ("ct-06",)], watch=watch
+        run, executor, tmp_path, crews=[PAIRS[0], PAIRS[1], ("ct-05",), ("ct-06",)], watch=watch
     )
     assert [event.twin for event in outcome.of(events.TwinLost)] == ["ct-05"]
     assert "ct-05 did not come back: no machine that is up holds its data" in outcome.degraded

@@ -32,7 +32,7 @@ from p2pftl.scenario.plan import compile_plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.ray import watchdog
-from p2pftl.simulation.ray.executor import RaySwarm
+from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.world.incidents import Crash
 from p2pftl.world.links import Link
@@ -45,9 +45,9 @@ FOUR = Ring(twins=4).build(1)
 
 
 @pytest.fixture(scope="module")
-def swarm() -> Iterator[RaySwarm]:
+def executor() -> Iterator[RayExecutor]:
     """One Ray for all tests of this module; at the end nothing of it is left."""
-    started = RaySwarm(run="tests")
+    started = RayExecutor(run="tests")
     folder = started.cluster.folder
     yield started
     pids = [home.location.pid for home in started._actors.actors.values() if home.location]
@@ -78,7 +78,7 @@ def packed(run: Toy) -> list[tuple[str, ...]]:
 
 
 def killer(
-    swarm: RaySwarm, names: Sequence[str], rounds: int, number: int = signal.SIGKILL
+    executor: RayExecutor, names: Sequence[str], rounds: int, number: int = signal.SIGKILL
 ) -> Callable[[Event], None]:
     """A sink that kills the processes of `names` when so many rounds are done, or sends them
     another signal.
@@ -89,7 +89,7 @@ def killer(
         left["rounds"] -= isinstance(event, events.RoundDone)
         if left["rounds"] == 0:
             left["rounds"] = -1
-            for pid in {swarm.process(name) for name in names}:
+            for pid in {executor.process(name) for name in names}:
                 os.kill(pid, number)
 
     return watch
@@ -101,36 +101,41 @@ def killer(
     ids=["one actor each", "packed"],
 )
 def test_events_and_models_are_those_of_one_process(
-    swarm: RaySwarm, crews: Callable[[Toy], list[tuple[str, ...]]], processes: int, tmp_path: Path
+    executor: RayExecutor,
+    crews: Callable[[Toy], list[tuple[str, ...]]],
+    processes: int,
+    tmp_path: Path,
 ) -> None:
     for k, pace in enumerate((Synchronous(4.0), Asynchronous())):
         run = storm(pace=pace)
-        outcome = conduct(run, swarm, tmp_path / str(k), crews=crews(run))
+        outcome = conduct(run, executor, tmp_path / str(k), crews=crews(run))
         assert outcome.digest == play(run, tmp_path / "local").digest
         assert not outcome.degraded
-        assert len({swarm.process(name) for name in run.names} - {os.getpid()}) == processes
+        assert len({executor.process(name) for name in run.names} - {os.getpid()}) == processes
 
 
-def test_the_dashboard_answers_at_its_address(swarm: RaySwarm) -> None:
-    with urlopen(swarm.dashboard) as page:
+def test_the_dashboard_answers_at_its_address(executor: RayExecutor) -> None:
+    with urlopen(executor.dashboard) as page:
         assert "Ray Dashboard" in page.read().decode()
 
 
-def test_processes_that_were_warmed_up_are_those_that_run(swarm: RaySwarm, tmp_path: Path) -> None:
+def test_processes_that_were_warmed_up_are_those_that_run(
+    executor: RayExecutor, tmp_path: Path
+) -> None:
     run = toy(FOUR, rounds=2)
     crews = [("ct-01", "ct-02"), ("ct-03", "ct-04")]
-    swarm.start_torch_import(crews)
-    before = [swarm.process(name) for name in run.names]
-    assert swarm.run_with_torch(os.getpid) == before[0]
+    executor.start_torch_import(crews)
+    before = [executor.process(name) for name in run.names]
+    assert executor.run_with_torch(os.getpid) == before[0]
     assert (
-        conduct(run, swarm, tmp_path / "ray", crews=crews).digest
+        conduct(run, executor, tmp_path / "ray", crews=crews).digest
         == play(run, tmp_path / "local").digest
     )
-    assert [swarm.process(name) for name in run.names] == before
+    assert [executor.process(name) for name in run.names] == before
 
 
 def test_an_actor_knows_classes_of_a_file_that_is_not_there(
-    swarm: RaySwarm, tmp_path: Path
+    executor: RayExecutor, tmp_path: Path
 ) -> None:
     examples = Path(__file__).parents[3] / "examples"
     for file in (examples / "own_topology.yaml", *examples.glob("*.py")):
@@ -138,10 +143,10 @@ def test_an_actor_knows_classes_of_a_file_that_is_not_there(
     plan = compile_plan(load_scenario(tmp_path / "own_topology.yaml"))
     for file in tmp_path.iterdir():
         file.unlink()
-    swarm.start_torch_import([("ct-01",)])
+    executor.start_torch_import([("ct-01",)])
     factory = plan.make_participant_factory(None)
-    assert swarm.run_with_torch(partial(getattr, factory, "source")) == factory.source
-    assert swarm.process("ct-01") != os.getpid()
+    assert executor.run_with_torch(partial(getattr, factory, "source")) == factory.source
+    assert executor.process("ct-01") != os.getpid()
 
 
 @dataclass(frozen=True)
@@ -156,12 +161,14 @@ class TellsItsKeys(Toy):
 
 
 def test_an_actor_gets_only_its_own_private_keys_and_sealed_messages_give_the_same_result(
-    swarm: RaySwarm, tmp_path: Path
+    executor: RayExecutor, tmp_path: Path
 ) -> None:
     incidents = [Crash("ct-02", 1.57, 0.7)]
     run = toy(FOUR, rounds=5, task=Large, pace=Synchronous(4.0), incidents=incidents)
     encrypted = TellsItsKeys(replace(run.terms, encrypt=True), run.world, task=Large)
-    outcome = conduct(encrypted, swarm, tmp_path, crews=[["ct-01"], ["ct-02"], ["ct-03", "ct-04"]])
+    outcome = conduct(
+        encrypted, executor, tmp_path, crews=[["ct-01"], ["ct-02"], ["ct-03", "ct-04"]]
+    )
     held = [ready.scanner["keys"] for ready in outcome.of(events.TwinReady)]
     assert held == ["ct-01", "ct-02", "ct-03 ct-04", "ct-03 ct-04"]
     assert len(outcome.of(events.Revived)) == 1
@@ -169,7 +176,7 @@ def test_an_actor_gets_only_its_own_private_keys_and_sealed_messages_give_the_sa
 
 
 def test_large_messages_survive_the_scripted_crash_of_their_sender(
-    swarm: RaySwarm, tmp_path: Path
+    executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(
         FOUR,
@@ -179,7 +186,7 @@ def test_large_messages_survive_the_scripted_crash_of_their_sender(
         incidents=[Crash("ct-02", 1.57, 0.7)],
         link=Link(bandwidth=1e6),
     )
-    outcome = conduct(run, swarm, tmp_path / "ray", crews=apart(run))
+    outcome = conduct(run, executor, tmp_path / "ray", crews=apart(run))
     assert outcome.digest == play(run, tmp_path / "local").digest
     assert len(outcome.of(events.Revived)) == 1
     assert not outcome.degraded
@@ -191,10 +198,10 @@ def test_large_messages_survive_the_scripted_crash_of_their_sender(
     ids=["one, synchronous", "two, asynchronous"],
 )
 def test_who_is_killed_unasked_is_revived_and_the_run_is_degraded(
-    swarm: RaySwarm, pace: Any, names: list[str], tmp_path: Path
+    executor: RayExecutor, pace: Any, names: list[str], tmp_path: Path
 ) -> None:
     run = toy(FOUR, rounds=8, rate=0.1, pace=pace)
-    outcome = conduct(run, swarm, tmp_path, crews=apart(run), watch=killer(swarm, names, 9))
+    outcome = conduct(run, executor, tmp_path, crews=apart(run), watch=killer(executor, names, 9))
     assert {(event.twin, event.rounds) for event in outcome.of(events.TwinDone)} == {
         (name, 8) for name in run.names
     }
@@ -209,21 +216,23 @@ def test_who_is_killed_unasked_is_revived_and_the_run_is_degraded(
     assert times == sorted(times)
 
 
-def test_a_crew_that_is_killed_comes_back_member_by_member(swarm: RaySwarm, tmp_path: Path) -> None:
+def test_a_crew_that_is_killed_comes_back_member_by_member(
+    executor: RayExecutor, tmp_path: Path
+) -> None:
     run = toy(FOUR, rounds=6, rate=0.1, pace=Asynchronous())
     crews = [("ct-01", "ct-02"), ("ct-03", "ct-04")]
-    outcome = conduct(run, swarm, tmp_path, crews=crews, watch=killer(swarm, ["ct-03"], 8))
+    outcome = conduct(run, executor, tmp_path, crews=crews, watch=killer(executor, ["ct-03"], 8))
     assert {event.twin for event in outcome.of(events.Revived)} == {"ct-03", "ct-04"}
     assert len(outcome.of(events.TwinDone)) == 4
 
 
 @pytest.mark.slow
 def test_who_dies_again_and_again_is_lost_and_the_others_finish(
-    swarm: RaySwarm, tmp_path: Path
+    executor: RayExecutor, tmp_path: Path
 ) -> None:
     """It does not catch up, so it dies in the same round each time."""
     run = toy(FOUR, rounds=4, task=Mortal, pace=Synchronous(3.0, catch_up=False))
-    outcome = conduct(run, swarm, tmp_path, crews=apart(run))
+    outcome = conduct(run, executor, tmp_path, crews=apart(run))
     assert [event.twin for event in outcome.of(events.TwinLost)] == ["ct-01"]
     assert {event.twin for event in outcome.of(events.TwinDone)} == {"ct-02", "ct-03", "ct-04"}
     assert outcome.degraded
@@ -231,29 +240,29 @@ def test_who_dies_again_and_again_is_lost_and_the_others_finish(
 
 @pytest.mark.slow
 def test_the_model_of_a_twin_that_died_after_its_end_is_its_last_saved_one(
-    swarm: RaySwarm, tmp_path: Path
+    executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(FOUR, rounds=3, rate=0.1)
-    expected = conduct(run, swarm, tmp_path / "ray", crews=packed(run)).vectors
-    os.kill(swarm.process("ct-02"), signal.SIGKILL)
+    expected = conduct(run, executor, tmp_path / "ray", crews=packed(run)).vectors
+    os.kill(executor.process("ct-02"), signal.SIGKILL)
     for name in run.names:
-        assert (swarm.vector(name) == expected[name]).all()
+        assert (executor.vector(name) == expected[name]).all()
 
 
 def test_a_process_that_dies_while_the_run_is_saved_is_revived(
-    swarm: RaySwarm, tmp_path: Path
+    executor: RayExecutor, tmp_path: Path
 ) -> None:
     run, reports = toy(FOUR, rounds=6, rate=0.1), iter(range(9))
     conductor = Conductor(
         run.world,
-        swarm,
-        swarm.start(run, packed(run), CheckpointStore(tmp_path)),
+        executor,
+        executor.start(run, packed(run), CheckpointStore(tmp_path)),
         pause_requested=lambda: next(reports, None) == 8,
     )
     past = list(conductor)
     assert conductor.paused
-    os.kill(swarm.process("ct-02"), signal.SIGKILL)
-    for save in (partial(swarm.save_checkpoint, tmp_path), partial(swarm.vector, "ct-02")):
+    os.kill(executor.process("ct-02"), signal.SIGKILL)
+    for save in (partial(executor.save_checkpoint, tmp_path), partial(executor.vector, "ct-02")):
         with pytest.raises(CheckpointError, match="E610 a process died while the run was saved"):
             save()
     outcome = make_outcome([*past, *conductor], conductor)
@@ -262,55 +271,57 @@ def test_a_process_that_dies_while_the_run_is_saved_is_revived(
 
 
 @pytest.mark.slow
-def test_saving_does_not_wait_for_a_fit(swarm: RaySwarm, tmp_path: Path) -> None:
+def test_saving_does_not_wait_for_a_fit(executor: RayExecutor, tmp_path: Path) -> None:
     run = toy(FOUR, rounds=2, task=Sleepy)
-    first = swarm.start(run, apart(run), CheckpointStore(tmp_path))
-    conductor = Conductor(run.world, swarm, first, pause_requested=lambda: True)
+    first = executor.start(run, apart(run), CheckpointStore(tmp_path))
+    conductor = Conductor(run.world, executor, first, pause_requested=lambda: True)
     assert not [event for event in conductor if isinstance(event, events.TrainingFinished)]
     assert conductor.paused
     started_at = time.monotonic()
-    swarm.save_checkpoint(tmp_path)
+    executor.save_checkpoint(tmp_path)
     for name in run.names:
-        swarm.vector(name)
+        executor.vector(name)
     assert time.monotonic() - started_at < Sleepy.seconds / 2
 
 
 def test_an_error_inside_an_actor_names_the_twin_and_the_place_and_nothing_of_the_data(
-    swarm: RaySwarm, tmp_path: Path
+    executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(FOUR, rounds=2, task=Leaky)
     with pytest.raises(P2pftlError, match=r"E700 ct-0\d stopped: ValueError at ") as caught:
-        conduct(run, swarm, tmp_path, crews=apart(run))
+        conduct(run, executor, tmp_path, crews=apart(run))
     assert "DOE" not in repr(caught.value)
     assert caught.value.__cause__ is None
 
 
-def test_a_question_that_fails_or_kills_its_process_is_one_error(swarm: RaySwarm) -> None:
-    swarm.start_torch_import([("ct-01",)])
+def test_a_question_that_fails_or_kills_its_process_is_one_error(executor: RayExecutor) -> None:
+    executor.start_torch_import([("ct-01",)])
     with pytest.raises(P2pftlError, match="E700 a question stopped: ValueError"):
-        swarm.run_with_torch(partial(int, "DOE"))
+        executor.run_with_torch(partial(int, "DOE"))
     with pytest.raises(UsageError, match="E610 the process of ct-01 died while importing torch"):
-        swarm.run_with_torch(Stillborn(toy(FOUR)).ask)
+        executor.run_with_torch(Stillborn(toy(FOUR)).ask)
 
 
 @pytest.mark.slow
-def test_a_process_that_dies_whenever_it_starts_is_e610(swarm: RaySwarm, tmp_path: Path) -> None:
+def test_a_process_that_dies_whenever_it_starts_is_e610(
+    executor: RayExecutor, tmp_path: Path
+) -> None:
     run = Stillborn(toy(FOUR))
     with pytest.raises(
         UsageError, match="E610 the process of ct-03 died while reading its studies, 3 times"
     ):
-        conduct(run, swarm, tmp_path, crews=apart(run.toy))  # type: ignore[arg-type]
+        conduct(run, executor, tmp_path, crews=apart(run.toy))  # type: ignore[arg-type]
 
 
 @pytest.mark.slow
 def test_a_process_that_dies_while_it_starts_is_started_again(
-    swarm: RaySwarm, tmp_path: Path
+    executor: RayExecutor, tmp_path: Path
 ) -> None:
     run, crews = toy(FOUR, rounds=3, rate=0.1), [("ct-01", "ct-02"), ("ct-03", "ct-04")]
-    swarm.start_torch_import(crews)
-    assert swarm.run_with_torch(Stillborn(run, tmp_path / "first").ask) == "alive"
+    executor.start_torch_import(crews)
+    assert executor.run_with_torch(Stillborn(run, tmp_path / "first").ask) == "alive"
     again = Stillborn(run, tmp_path / "second")
-    outcome = conduct(again, swarm, tmp_path / "ray", crews=crews)  # type: ignore[arg-type]
+    outcome = conduct(again, executor, tmp_path / "ray", crews=crews)  # type: ignore[arg-type]
     assert (tmp_path / "first").exists()
     assert (tmp_path / "second").exists()
     assert outcome.digest == play(run, tmp_path / "local").digest
@@ -318,24 +329,24 @@ def test_a_process_that_dies_while_it_starts_is_started_again(
 
 
 def test_a_process_that_is_frozen_is_ended_named_and_revived_and_a_long_fit_is_not(
-    swarm: RaySwarm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    executor: RayExecutor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog, "CHECK_INTERVAL", 0.3)
     run = toy(FOUR, rounds=4, rate=0.1, task=Selfish, pace=Asynchronous())
-    watch = killer(swarm, ["ct-03"], 5, signal.SIGSTOP)
-    outcome = conduct(run, swarm, tmp_path, crews=apart(run), watch=watch)
+    watch = killer(executor, ["ct-03"], 5, signal.SIGSTOP)
+    outcome = conduct(run, executor, tmp_path, crews=apart(run), watch=watch)
     assert "ct-03 died: its process was frozen and gave no answer" in outcome.degraded
     assert [event.twin for event in outcome.of(events.Revived)] == ["ct-03"]
     assert len(outcome.of(events.TwinDone)) == 4
-    os.kill(swarm.process("ct-02"), signal.SIGSTOP)
-    assert (swarm.vector("ct-02") == outcome.vectors["ct-02"]).all()
+    os.kill(executor.process("ct-02"), signal.SIGSTOP)
+    assert (executor.vector("ct-02") == outcome.vectors["ct-02"]).all()
 
 
-def test_no_round_is_missing_before_a_revival(swarm: RaySwarm, tmp_path: Path) -> None:
+def test_no_round_is_missing_before_a_revival(executor: RayExecutor, tmp_path: Path) -> None:
     """Its process dies after round 1 was computed, and before the driver has heard of it."""
     once = partial(MortalOnce, flag=tmp_path / "died")
     run = toy(FOUR, rounds=4, task=once, pace=Synchronous(3.0))
-    outcome = conduct(run, swarm, tmp_path / "state", crews=apart(run))
+    outcome = conduct(run, executor, tmp_path / "state", crews=apart(run))
     (revived,) = outcome.of(events.Revived)
     rounds = [event.round for event in outcome.of(events.RoundDone) if event.twin == "ct-01"]
     assert revived.twin == "ct-01"

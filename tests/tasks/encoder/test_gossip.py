@@ -16,7 +16,7 @@ from p2pftl.learning.transfer import FedPer, Full
 from p2pftl.protocol.event_queue import Envelope
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.simulation.interfaces import MessageDelivered
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.tasks.encoder.config import EncoderSpec
 from p2pftl.tasks.encoder.masked_images import MaskedImageTask
 from p2pftl.tasks.encoder.model import UniversalModel
@@ -50,7 +50,7 @@ def unlabelled(name: str, seed: int, rate: float) -> MaskedImageTask:
 START = {model: model.to_vector() for model in (HEAD, DECODER)}
 
 
-class Tapped(LocalSwarm):
+class Tapped(LocalExecutor):
     """Keeps every message that is carried."""
 
     def __init__(self, **options: Any) -> None:
@@ -66,10 +66,10 @@ def played(
     task: Callable[[str, int, float], Any], folder: Path, **options: Any
 ) -> tuple[Outcome, list[Envelope]]:
     cloud = CloudSettings(every=1, wait=5.0, deadline=2.0)
-    swarm = Tapped(**options)
+    executor = Tapped(**options)
     return conduct(
-        toy(Ring(twins=3).build(1), rounds=2, cloud=cloud, task=task), swarm, folder
-    ), swarm.messages
+        toy(Ring(twins=3).build(1), rounds=2, cloud=cloud, task=task), executor, folder
+    ), executor.messages
 
 
 def test_twins_with_other_label_sets_send_peers_and_cloud_their_encoder_and_no_more(
