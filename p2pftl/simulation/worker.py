@@ -77,7 +77,6 @@ class Worker:
         # fits that are not computed yet: virtual time of their end, by participant
         self._started_trainings: dict[str, float] = {}
         self._training_times: dict[str, float] = {}  # seconds that the last fit of each member took
-        self._trainings_until_retry = 0  # fits to wait before trying `precompute_fits` again
 
     def add_private_keys(self, private: Mapping[str, PrivateKeys]) -> None:
         """Give the builder the keys of the participants that it is to build here."""
