@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -61,12 +62,13 @@ def write_scenario(folder: Path, base: dict[str, Any] = STORM, **changes: Any) -
 
 @dataclass(frozen=True)
 class Ran:
-    """How a run ended, and what it left."""
+    """The exit code, output and folder of a run; if it was watched, its processes' commands."""
 
     code: int
     out: str
     err: str
     folder: Path
+    commands: Sequence[str] = ()
 
     @property
     def digest(self) -> str:
@@ -170,6 +172,7 @@ class Watched:
         )
         self.text = b""
         self.seen: set[psutil.Process] = set()
+        self.commands: dict[int, str] = {}  # last command line, by process id
         self._threads = [threading.Thread(target=self._watch, daemon=True)]
         if self.process.stdout is not None:
             self._threads.append(
@@ -227,7 +230,11 @@ class Watched:
     def _watch(self) -> None:
         while self.process.poll() is None:
             self.seen.update(processes.find_descendants(self.process.pid))
-            time.sleep(0.05)
+            for process in self.seen:
+                with suppress(psutil.Error):
+                    if command := process.cmdline():
+                        self.commands[process.pid] = " ".join(command)
+            time.sleep(0.1)
 
     def __enter__(self) -> Watched:
         return self
@@ -255,7 +262,7 @@ def finished(*arguments: object, out: Path, temporary: Path, **environment: str)
         code = run.ended(120)
         assert run.living() == []
         assert strays(temporary) == []
-        return Ran(code, run.said, "", out)
+        return Ran(code, run.said, "", out, list(run.commands.values()))
 
 
 def strays(temporary: Path) -> Sequence[str]:

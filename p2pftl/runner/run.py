@@ -1,4 +1,4 @@
-"""From a scenario to a run folder: plan, executor, events to the sinks, models, summary and report."""
+"""Run a scenario: plan it, start the executor, and write events, models, summary and report."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def run_scenario(
             resume=resume,
         )
         try:
-            code = work.run_source_task(quiet) or work.run_all()
+            code = work.run(quiet)
         except KeyboardInterrupt:
             if work.has_started:  # its source task is done
                 print_text(hint)
@@ -177,6 +177,14 @@ class _ScenarioRun:
     line_prefix: str = ""
     resume: bool = False
 
+    def run(self, quiet: bool) -> int:
+        """Run the source task and the scenario, stop the executor, and return the exit code."""
+        try:
+            return self.run_source_task(quiet) or self.run_all()
+        finally:
+            if self.executor is not None:
+                self.interrupts.run_cleanup(self.executor.stop)
+
     def run_source_task(self, quiet: bool) -> int:
         """Run the source task if there is one that is not done yet.
 
@@ -221,7 +229,7 @@ class _ScenarioRun:
                 raise stage.wrap_error(error) from None
             finally:
                 place.close()
-                self.has_started = first.has_started
+                self.has_started, self.executor = first.has_started, first.executor
             if code := self.interrupts.exit_code or code:
                 print_text("nothing starts from it: the source task was degraded or interrupted")
                 return code
@@ -236,26 +244,22 @@ class _ScenarioRun:
             KeyboardInterrupt: it was interrupted before its plan was made
         """
         started = time.monotonic()
-        try:
-            with ExitStack() as screen:
-                with block_signals():
-                    screen.enter_context(self.view)
-                with self.interrupts.allow_interrupts():
-                    self.view.show_status("reading the scenario's data")
-                    federation = self.federation or build_federation(self.scenario)
-                    _check_key_files(federation)  # before the data, which may take long
-                outcome, local_baseline = self._run_passes(self._make_plan(federation))
-            return _write_run_report(
-                self.folder.path,
-                outcome,
-                local_baseline,
-                self.executor_name,
-                outcome.earlier_seconds + time.monotonic() - started,
-                self.line_prefix,
-            )
-        finally:
-            if self.executor is not None:
-                self.interrupts.run_cleanup(self.executor.stop)
+        with ExitStack() as display:
+            with block_signals():
+                display.enter_context(self.view)
+            with self.interrupts.allow_interrupts():
+                self.view.show_status("reading the scenario's data")
+                federation = self.federation or build_federation(self.scenario)
+                _check_key_files(federation)  # before the data, which may take long
+            outcome, local_baseline = self._run_passes(self._make_plan(federation))
+        return _write_run_report(
+            self.folder.path,
+            outcome,
+            local_baseline,
+            self.executor_name,
+            outcome.earlier_seconds + time.monotonic() - started,
+            self.line_prefix,
+        )
 
     def _make_plan(self, federation: Federation) -> Plan:
         """Start the executor, prepare the data meanwhile, and return the plan.
@@ -284,7 +288,7 @@ class _ScenarioRun:
             try:
                 with self.interrupts.delay_interrupts():
                     executor, self.cores = _start_executor(
-                        self.executor_name, self.address, federation, self.view
+                        self.executor_name, self.address, federation, self.view, self.executor
                     )
                     self.executor = InterruptibleExecutor(
                         executor, self.interrupts.allow_interrupts
@@ -385,8 +389,12 @@ def _start_executor(
     address: str | None,
     federation: Federation,
     view: RunDisplay,
+    previous: InterruptibleExecutor | None,
 ) -> tuple[Executor, int]:
-    """Start an executor, whose actors may still be starting; return it and its number of cores."""
+    """Start an executor, whose actors may still be starting; return it and its number of cores.
+
+    The private Ray cluster of `previous`, the executor of a source task, is used again.
+    """
     if executor_name == "local":
         from p2pftl.simulation.local import LocalExecutor
 
@@ -397,12 +405,16 @@ def _start_executor(
     scenario = federation.scenario
     # a task that runs on the CPU reserves no GPU
     on_cpu = "compute.device=cuda" in scenario.task.unsupported
-    executor = RayExecutor(
-        run=federation.settings.run,
-        address=address,
-        notice=view.show_status,
-        device="cpu" if on_cpu else scenario.compute.device,
-    )
+    device = "cpu" if on_cpu else scenario.compute.device
+    executor = previous.executor if previous else None
+    if isinstance(executor, RayExecutor) and address is None and executor.device == device:
+        executor.notice = view.show_status
+    else:
+        if executor is not None:
+            executor.stop()
+        executor = RayExecutor(
+            run=federation.settings.run, address=address, notice=view.show_status, device=device
+        )
     packing = federation.pack_processes(executor.cores)
     view.show_status(packing.reason)
     executor.start_torch_import(packing.workers)

@@ -209,7 +209,7 @@ class Links(HTMLParser):
 
 
 def test_only_their_owner_reads_what_may_show_a_patient(first: Ran) -> None:
-    private = ["models", "previews", "twins", "control/models", "report.html"]
+    private = ["models", "previews", "twins", "local_baseline/models", "report.html"]
     assert {name: (first.folder / name).stat().st_mode & 0o077 for name in private} == (
         dict.fromkeys(private, 0)
     )
@@ -256,6 +256,19 @@ def test_ray_gives_the_digest_and_the_model_bytes_of_this_process(first: Ran, on
     assert on_ray.summary["executor"] == "ray"
     assert on_ray.summary["local_baseline"] == first.summary["local_baseline"]
     assert "local_baseline" in {path.name for path in on_ray.folder.iterdir()}
+
+
+@pytest.mark.ray
+def test_the_local_baseline_runs_in_the_same_actors(on_ray: Ran) -> None:
+    actors = [line for line in on_ray.commands if line.startswith("ray::WorkerActor")]
+    started = [int(count) for count in re.findall(r"starting (\d+) actors?", on_ray.out)]
+    assert len(started) == 2
+    assert len(actors) == started[0] + len(on_ray.of(facts.Revived))
+
+
+@pytest.mark.ray
+def test_the_address_of_the_dashboard_is_printed(on_ray: Ran) -> None:
+    assert re.search(r"^dashboard http://127\.0\.0\.1:\d+$", on_ray.out, re.M)
 
 
 @pytest.mark.slow

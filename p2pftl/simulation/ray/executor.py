@@ -73,6 +73,7 @@ class RayExecutor:
     ) -> None:
         self.cluster = RayCluster(address, run)
         self.notice = notice
+        self.device = device
         self._actors = ActorRegistry(self.cluster, device)
         self._actor_numbers: dict[str, int] = {}
         self._run = 0  # number of calls of `start`
@@ -112,9 +113,9 @@ class RayExecutor:
         return self._actors.locate(self._actor_numbers[name]).ray_machine
 
     def start_torch_import(self, worker_groups: Sequence[Sequence[str]]) -> None:
-        """Start the actors, and let those of twins import torch while the plan is made."""
+        """Start the actors, and let them import torch while the plan is made."""
         self._assign_actors(split_by_data_location(worker_groups, self.cluster.machines()))
-        for number in {number for name, number in self._actor_numbers.items() if name != CLOUD}:
+        for number in sorted(set(self._actor_numbers.values())):  # the cloud scores its model too
             self._actors[number].actor.import_torch.remote()
 
     def run_with_torch(self, function: Callable[[], T]) -> T:

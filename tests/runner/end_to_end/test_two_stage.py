@@ -216,6 +216,7 @@ def test_ray_gives_the_same_digest_in_both_stages(
 ) -> None:
     temporary = Path(tmp_path_factory.mktemp("t"))
     other = finished(target, out=place / "ray", temporary=temporary)
+    assert len([line for line in other.commands if "/raylet/raylet " in line]) == 1, "one cluster"
     assert (other.code, other.digest, other.models) == (0, run_target.digest, run_target.models)
     assert other.summary["source"] == run_target.summary["source"]
 
