@@ -1,4 +1,4 @@
-"""No barrier: unequal scanners (compute speeds 1x to 8x) must keep every core busy.
+"""Measure CPU utilisation with stragglers (compute speeds 1x to 8x) and no barrier.
 
 Measured: processor seconds of the actors over cores x wall, between the first fit and the last
 event of training. Beside it the time a round of all takes, and the same with the synchronous pace.

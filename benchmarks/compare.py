@@ -1,4 +1,4 @@
-"""Tell what got slower, larger or less busy between two results.
+"""Compare two benchmark results and report regressions.
 
 Exit code 1 if anything did by more than the threshold.
 

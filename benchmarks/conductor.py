@@ -1,5 +1,4 @@
-"""What conducting costs per event, by the number of twins: a toy task through Conductor,
-LocalExecutor and Record, on one core.
+"""Measure the scheduling cost per event against the number of twins, on one core.
 
 Every case has twins of unequal speed (1x to 8x) and messages of 68 bytes of payload; nothing is
 learnt, torch is not loaded. Each figure comes from a process of its own, so that its peak memory is
@@ -103,7 +102,7 @@ class Toy:
 
 @dataclass(frozen=True)
 class Kept(CheckpointStore):
-    """Saved states in memory: what a disk costs is not the conductor's."""
+    """In-memory checkpoint store, so that disk time is not measured."""
 
     states: dict[str, bytes | memoryview] = field(default_factory=dict)
 

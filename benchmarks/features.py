@@ -1,5 +1,4 @@
-"""What the feature cache saves: a round in which only the head is trained, features kept against
-computed again.
+"""Measure the speed-up from the feature cache when only the head is trained.
 
 Each twin fits its head to its images and is scored on the common test images, as a twin of a run
 would do it, all twins in this one process. Both ways take turns, and must end with equal models.

@@ -1,5 +1,4 @@
-"""The floor: the same workload as a bare PyTorch loop, two processes of one thread, models averaged
-through shared memory.
+"""Baseline: the same workload as a bare PyTorch loop in two single-threaded processes.
 
 What a good researcher would write by hand, and nothing of p2pftl. It trains, exchanges, averages
 and scores as p2pftl does. Variants: `fp32` as torch comes, `fp32-cl` with channels-last weights

@@ -1,4 +1,4 @@
-"""Run the workload once, through p2pftl or as the bare loop, and say what it took."""
+"""Time one run of the workload, through p2pftl or as the bare loop."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TIMED, SIZED = 0.5, 1.0  # seconds between samples of processor time, and of mem
 
 @dataclass(frozen=True)
 class Measured:
-    """What one run took.
+    """Time, memory and traffic of one run.
 
     Attributes:
         round_s: every round after the first and, of p2pftl, before the last, wall seconds

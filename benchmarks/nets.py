@@ -1,4 +1,4 @@
-"""The networks in plain PyTorch, written without p2pftl: what the bare loop and the peers train."""
+"""Benchmark networks in plain PyTorch, for the bare loop and the other frameworks."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ IMAGENET = ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
 
 
 class Normalised(nn.Module):
-    """A network that takes grey images [B, 1, H, W] in [0, 1] and makes of them what its body was
-    built for.
-    """
+    """Network that normalises grey images [B, 1, H, W] in [0, 1] for its backbone."""
 
     def __init__(self, body: nn.Module, mean: tuple[float, ...], std: tuple[float, ...]) -> None:
         super().__init__()

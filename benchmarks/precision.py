@@ -1,5 +1,4 @@
-"""What layout and precision save: p2pftl's model in fp32 and bf16 against the same network as
-PyTorch makes it, and what bf16 costs.
+"""Measure speed and accuracy of fp32 and bf16 against the same network in plain PyTorch.
 
 Training step (SGD) and scoring of 32 images 64x64 in one thread. All ways take turns, the best turn
 of each counts. The accuracy is that on discs in noise, fp32 and bf16 with the same seeds; the floor

@@ -1,4 +1,4 @@
-"""How a scenario asks for a precision of arithmetic."""
+"""Scenario settings for each numerical precision."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Results of benchmarks: rows of plain figures, where and when they were taken, and which figures
-can be compared.
+"""Store benchmark results with the machine and commit that they were measured on.
 
 A row is flat. Text, whole numbers and true/false say what was measured; a float, or a list of
 repeated ones, is a figure.

@@ -1,4 +1,4 @@
-"""A round of this checkout over a round of another one, to a per cent or two.
+"""Compare the round time of this checkout with that of another, to a per cent or two.
 
 Both run at the same time on the same core, with all twins in one process. The system lets them take
 turns every few milliseconds, so whatever else slows the machine slows both alike.

@@ -1,5 +1,4 @@
-"""Seconds per round, start, memory, bytes and processor use: p2pftl in three layouts beside the
-bare loop, repetitions interleaved.
+"""Measure round time, start-up, memory, traffic and CPU use against the bare loop.
 
 python -m benchmarks.rounds [--models M1 M2 R18] [--twins 8 16] [--rounds 6] [--repeat 3]
 [--precision fp32 bf16] [--out FILE.json]
@@ -33,7 +32,7 @@ Run = Callable[..., Measured]
 
 @dataclass
 class Contender:
-    """Somebody who runs the workload.
+    """One implementation that runs the workload.
 
     Attributes:
         precision: of the arithmetic

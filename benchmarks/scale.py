@@ -1,5 +1,4 @@
-"""Scale: the time of a round against the number of twins, and a thousand twins with a frozen
-squeezenet1_1.
+"""Measure round time against the number of twins, up to a thousand.
 
 Two series: M1 of the common workload (memory and seconds at N = 256), and `frozen`: squeezenet1_1
 of which the head is trained on 32 images per twin, epidemic gossip. The slope is that of log(time

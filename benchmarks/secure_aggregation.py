@@ -1,4 +1,4 @@
-"""Pairwise masks (goal 18): exactness, processor time, bytes, correlation, and the rank audit.
+"""Measure secure aggregation: exactness, CPU time, bytes, correlation and the rank audit.
 
 python -m benchmarks.secure_aggregation [--seeds 5] [--parameters 724000] [--rounds 20]
 """

@@ -1,4 +1,4 @@
-"""A twin's fit to CT volumes beside a plain PyTorch loop with the same network and loss.
+"""Time local training on CT volumes against a plain PyTorch loop with the same network.
 
 Both take turns in this one process. The volumes are noise: time is measured, nothing is learnt.
 Volumes are segmented and scored by the same code in both cases, so that is left out.

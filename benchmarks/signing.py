@@ -1,4 +1,4 @@
-"""What signing and sealing cost, as a share of the processor time of whole rounds.
+"""Measure signing and encryption as a share of the CPU time of whole rounds.
 
 All twins run in this process. The calls that sign, verify, seal and open are timed within the run,
 so both sides of the share feel the same load of the machine. The receiver's hash of the payload is

@@ -1,4 +1,4 @@
-"""What a person at a terminal waits for: the first sign of life, the first round.
+"""Measure the time to the first output and to the first round, on a terminal.
 
 And what the live view costs a round.
 

@@ -1,5 +1,4 @@
-"""All benchmarks one after the other, into one file of results: `make bench` (a few minutes) and
-`make bench-full` (hours).
+"""Run all benchmarks: `make bench` (a few minutes) and `make bench-full` (hours).
 
 python -m benchmarks.suite [--full] [--only rounds start ...] [--precision fp32 bf16] --out
 FILE.json
@@ -39,7 +38,7 @@ Rows = list[dict[str, Any]]
 
 @dataclass(frozen=True)
 class Size:
-    """How much is measured.
+    """Size of a benchmark suite.
 
     Attributes:
         points: (model, twins, rounds of a run, repetitions)

@@ -1,5 +1,4 @@
-"""Write the tables of docs/performance.md from results, each between its markers `<!-- bench: NAME
--->` and `<!-- /bench -->`.
+"""Write the tables of docs/performance.md from results, between their `bench` markers.
 
 python -m benchmarks.table RESULT.json [MORE.json ...] [--page docs/performance.md]
 

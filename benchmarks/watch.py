@@ -1,6 +1,4 @@
-"""Watch a command from outside: when it first says something, what memory and processor time its
-process tree takes.
-"""
+"""Monitor a command: time to its first output, memory and CPU time of its process tree."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ Sample = dict[int, tuple[str, float]]
 
 @dataclass
 class Watched:
-    """What was seen. Times are of the monotonic clock, seconds.
+    """Measurements of a command; times are seconds of the monotonic clock.
 
     spoke: first output; appeared: when the awaited file was there; memory: highest sum of
     proportional set sizes, bytes, 0 if it was not asked for; samples: (time, processor use of every

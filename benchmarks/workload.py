@@ -1,5 +1,4 @@
-"""The workload everybody is measured on: twins on a ring, 256 images of 64 x 64 pixels each, batch
-32, one local epoch of plain SGD.
+"""Benchmark workload: twins on a ring, 256 images of 64 x 64 each, batch 32, one SGD epoch.
 
 The images are noise: time is measured, nothing is learnt. This module needs numpy alone, so that
 peers in their own environments can use it.
@@ -21,7 +20,7 @@ SCORED_TOGETHER = 64  # images per forward pass of an evaluation, here and in p2
 
 @dataclass(frozen=True)
 class Workload:
-    """What is run.
+    """Parameters of the benchmark workload.
 
     Attributes:
         model: key of MODELS

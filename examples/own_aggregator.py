@@ -1,4 +1,4 @@
-"""An aggregator of one's own: centred clipping limits what one wrong neighbour can do."""
+"""Custom aggregator: centred clipping limits the influence of one Byzantine neighbour."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

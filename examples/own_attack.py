@@ -1,4 +1,4 @@
-"""An attack of one's own: send the honest model, many times as large."""
+"""Custom attack: send the honest model, scaled up."""
 
 from dataclasses import dataclass
 

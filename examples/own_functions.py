@@ -1,4 +1,4 @@
-"""A loss, an augmentation and a metric of one's own, for a task that exists."""
+"""Custom loss, augmentation and metric for a built-in task."""
 
 import numpy as np
 import torch

@@ -1,4 +1,4 @@
-"""A metric of one's own: the sensitivity that is left at a specificity one insists on."""
+"""Custom metric: sensitivity at a fixed specificity."""
 
 from dataclasses import dataclass
 from typing import Annotated

@@ -1,4 +1,4 @@
-"""A network of one's own: it gets images [B, 1, H, W] and returns a score for each class."""
+"""Custom network: it gets images [B, 1, H, W] and returns a score for each class."""
 
 from torch import nn
 

@@ -1,6 +1,4 @@
-"""A policy of one's own: send to `k` neighbours a round, one after the other, so that each has its
-turn.
-"""
+"""Custom partner policy: send to `k` neighbours a round, round-robin."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

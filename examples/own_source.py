@@ -1,4 +1,4 @@
-"""A data source of one's own: striped squares. Yours would list files and open them in read()."""
+"""Custom data source: striped squares. Yours would list files and open them in read()."""
 
 from dataclasses import dataclass
 

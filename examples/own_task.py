@@ -1,4 +1,4 @@
-"""A task of one's own: regression."""
+"""Custom task: regression."""
 
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,4 +1,4 @@
-"""A topology of one's own: a ring of hospitals around a hub."""
+"""Custom topology: a ring of hospitals around a hub."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""A sink of one's own: whom each twin listens to, for TensorBoard."""
+"""Custom event sink: log each twin's merge weights to TensorBoard."""
 
 from contextlib import contextmanager
 from dataclasses import dataclass

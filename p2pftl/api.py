@@ -1,4 +1,4 @@
-"""p2pftl from Python: run a scenario, open a run, and take curves, models and figures out of it."""
+"""Python API: run a scenario, open a run, and get its curves, models and figures."""
 
 from __future__ import annotations
 

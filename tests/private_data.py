@@ -1,4 +1,4 @@
-"""A small scenario whose labels can only be learnt by heart, for tests of privacy and its audit."""
+"""A small scenario whose labels can only be memorised, for tests of privacy and its audit."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Whole runs of the command as a user meets them: in this process, or in one of their own that is
-watched.
-"""
+"""Helpers that execute `p2pftl run` in this process or in a monitored subprocess."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cores that a process may use: those of its affinity, and the quota of its control groups."""
+"""Test the count of usable cores under CPU affinity and cgroup quotas."""
 
 from __future__ import annotations
 

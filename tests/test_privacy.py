@@ -1,6 +1,4 @@
-"""No identifier of a study leaves its twin (TRUST.md section 7): canaries go into every file, and
-none may come out anywhere.
-"""
+"""Test with canaries in every input file that no patient identifier leaves its twin."""
 
 from __future__ import annotations
 

@@ -1,3 +1,1 @@
-"""Peers on the same workload, each installed from the registry into an environment of its own,
-which is removed afterwards.
-"""
+"""Run the same workload in other frameworks, each in a temporary environment."""

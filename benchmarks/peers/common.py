@@ -1,4 +1,4 @@
-"""What the scripts of all peers have in common.
+"""Helpers shared by the scripts of all peer frameworks.
 
 Runs in a peer's environment: torch and numpy, nothing of p2pftl.
 """

@@ -1,4 +1,4 @@
-"""fluke: FedAvg in one process; every client scores its model after its fit."""
+"""fluke: FedAvg in one process; every client scores its model after local training."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""p2pfl: gossip between nodes of one process over its in-memory protocol, fits on Ray.
+"""p2pfl: gossip between nodes of one process over its in-memory protocol, training on Ray.
 
 Every node votes for all as trainers.
 """
@@ -29,7 +29,7 @@ Batch = dict[str, Tensor]
 
 
 class Lesson(lightning.LightningModule):
-    """The network as Lightning wants it."""
+    """Lightning wrapper of the network."""
 
     def __init__(self, model: str) -> None:
         super().__init__()

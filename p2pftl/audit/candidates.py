@@ -1,4 +1,4 @@
-"""The patients of one twin that an attack has to tell apart: their losses, and fits on some."""
+"""Candidate patients of a membership inference attack: their losses, and shadow models."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The audit of a run: can its final models tell which patients they were trained on?
+"""Run membership inference attacks on the final models of a run.
 
 Members are the training patients of a twin, non-members its validation patients: both are whole
 patients, drawn at random from the same site. Test patients may be from other scanners, or labelled

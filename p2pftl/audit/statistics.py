@@ -1,4 +1,4 @@
-"""How well scores tell members of the training data from others, and what that says of epsilon."""
+"""Success metrics of membership inference, and the empirical lower bound on epsilon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A trained model as a file that runs without p2pftl, checked before it is written."""
+"""Export a trained model to a file that runs without p2pftl, and verify it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Answers of a trained model for files, which are prepared as its training images were."""
+"""Run inference on files, with the same preprocessing as in training."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ _Batches = Iterator[tuple[list[_Origin], Cohort]]
 
 @dataclass
 class Predictions:
-    """Answers for some files.
+    """Predictions of a model for a set of files.
 
     Attributes:
         rows: for each image, volume or box its file, and the answer

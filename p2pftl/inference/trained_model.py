@@ -1,4 +1,4 @@
-"""A model file and its network, built from what the file says of itself."""
+"""Load a model file and rebuild its network from the metadata."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Augmentation of images: random shifts and mirror images."""
+"""Image augmentation: random shifts and flips."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def call_augmentation(
 
 @dataclass(frozen=True)
 class ImageMoves:
-    """How each of n images is shifted and mirrored.
+    """Shift and flip of each of n images.
 
     Attributes:
         offsets: pixels to shift down and to the right, [n, 2]

@@ -1,4 +1,4 @@
-"""Batches: how many images a fit sees, and in which order.
+"""Number and order of the mini-batches of local training.
 
 This module imports no torch, so that a run can be planned before torch is loaded.
 """

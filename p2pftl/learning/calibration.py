@@ -1,4 +1,4 @@
-"""Whether a classifier is as sure as it is right: a metric that a scenario may add."""
+"""Calibration of a classifier, as an optional metric."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from p2pftl.metrics import ImageMetric
 
 @dataclass(frozen=True)
 class CalibrationError(ImageMetric):
-    """Expected calibration error: by how much the probability of the predicted class differs from
-    how often that class is right (Guo et al. 2017).
+    """Expected calibration error: mean gap between confidence and accuracy (Guo et al. 2017).
 
     Attributes:
         bins: intervals of equal width within which both are averaged

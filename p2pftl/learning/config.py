@@ -74,7 +74,7 @@ class ModelSpec:
 
 @dataclass(frozen=True)
 class CustomModelSpec(ModelSpec):
-    """A network of one's own, or of a library, and its initial weights.
+    """A custom network, or one from a library, and its initial weights.
 
     Attributes:
         backbone: MODULE:NAME of a class or function that returns a `torch.nn.Module`; not a key of
@@ -146,7 +146,7 @@ class Compute:
 
 @dataclass(frozen=True)
 class Recipe:
-    """How a twin trains on its own data in one gossip round.
+    """Hyperparameters of local training in one round.
 
     Attributes:
         optimizer: sgd or adam

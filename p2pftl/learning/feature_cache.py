@@ -1,4 +1,4 @@
-"""Feature cache: keeps the output of frozen layers instead of computing it again.
+"""Cache the output of frozen layers instead of computing it again.
 
 What a network returns for one image depends on the size of its batch (torch chooses other kernels),
 but not on the other images in it or on its position. So frozen layers always see batches of the

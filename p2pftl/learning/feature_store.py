@@ -1,4 +1,4 @@
-"""Feature store: keeps matrices in memory up to a limit, and in temporary files."""
+"""Store feature matrices in memory up to a limit, and in temporary files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Feature cache for the network of any task: keeps what its frozen body makes of an input.
+"""Cache the output of a frozen backbone, for the network of any task.
 
 A task makes its own batches, so inputs are recognised by their content. As in `feature_cache.py`
 the body always sees batches of one size, so the cache changes time and nothing else.

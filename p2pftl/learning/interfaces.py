@@ -1,4 +1,4 @@
-"""Interfaces between a twin and what it learns: a task, its data, its results and its teachers."""
+"""Interfaces of local training: task, data, results and teachers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OptimizerState = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class RoundWorkload:
-    """What a task computes and shares in one round.
+    """Amount of computation and communication in one round.
 
     Attributes:
         shared: names of the parameters that are sent
@@ -52,7 +52,7 @@ class CurrentData:
 
 @dataclass(frozen=True)
 class LocalTrainingResult:
-    """Result of a local fit.
+    """Result of one round of local training.
 
     Attributes:
         vector: all parameters after the fit
@@ -72,7 +72,7 @@ class LocalTrainingResult:
 
 
 class Task(Protocol):
-    """What a twin learns: classification, segmentation, an encoder from masked images.
+    """Interface of a learning task: local training and evaluation of a parameter vector.
 
     With a method `compute_outputs(vector, images)`, which returns the outputs that its scores come
     from as a list of tensors, its saved models are checked against it (`tasks/probes.py`).
@@ -124,12 +124,12 @@ class Task(Protocol):
 
 
 class TrainingDiverged(P2pftlError):
-    """A fit ended with a loss or parameters that are not finite (E340)."""
+    """Local training ended with a loss or parameters that are not finite (E340)."""
 
 
 @dataclass(frozen=True)
 class Teacher:
-    """A neighbour's model that arrived since the last fit.
+    """A neighbour's model that was received since the last local training.
 
     Attributes:
         name: name of the neighbour
@@ -146,7 +146,7 @@ class Teacher:
 
 @dataclass(frozen=True)
 class Batch:
-    """Inputs of a network, and what its outputs are compared with.
+    """Inputs and targets of one mini-batch.
 
     Attributes:
         inputs: input of the network, [B, ...] float32
@@ -160,7 +160,7 @@ class Batch:
 
 
 class DistillationLoss(Protocol):
-    """Loss of one fit that also learns from other models.
+    """Loss for one round of local training that also learns from other models.
 
     Attributes:
         start: parameters that the fit starts with

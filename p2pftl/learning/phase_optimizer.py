@@ -1,4 +1,4 @@
-"""The optimizer of one phase of a fit, and its memory between rounds."""
+"""Optimizer of one training phase, and its state between rounds."""
 
 from __future__ import annotations
 

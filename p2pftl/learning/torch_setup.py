@@ -1,4 +1,4 @@
-"""Settings of torch and of the process around it: one thread, deterministic."""
+"""Configure PyTorch for deterministic, single-threaded computation."""
 
 from __future__ import annotations
 

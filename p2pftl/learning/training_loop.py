@@ -51,7 +51,7 @@ class FlatNetwork(FlatParameters, Protocol):
 
 
 class Objective(Protocol):
-    """What one fit minimises: the batches of a task, and their loss.
+    """Training objective: the batches of a task, and their loss.
 
     Attributes:
         max_gradient_norm: longer gradients are scaled down to this norm
@@ -102,7 +102,7 @@ class Objective(Protocol):
 
 @dataclass(frozen=True)
 class TrainingResult:
-    """Result of a fit.
+    """Result of the training loop.
 
     Attributes:
         vector: the whole model after the fit

@@ -1,4 +1,4 @@
-"""Transfer policies: what is trained, what is shared, and with which loss (ALGORITHMS.md §4).
+"""Transfer learning policies: the parameters that are trained and shared, and the loss.
 
 A parameter that is trained but not shared is private to its twin; one that is not trained does not
 change. Rounds count from 0. Groups are the layer groups of a layout: 0 is at the input, the last
@@ -30,7 +30,7 @@ _LR_DECAY = 2.6  # of the learning rate from one layer group to the next (Howard
 
 @dataclass(frozen=True)
 class Phase:
-    """One part of a fit.
+    """One phase of local training.
 
     Attributes:
         trained: names of the parameters that are trained
@@ -45,7 +45,7 @@ class Phase:
 
 @dataclass(frozen=True)
 class TrainingPlan:
-    """What one twin trains and shares in one round.
+    """Parameters that one twin trains and shares in one round.
 
     Attributes:
         phases: parts of the fit, in order
@@ -57,7 +57,7 @@ class TrainingPlan:
 
 
 class Transfer(Protocol):
-    """Decides what is trained, what is shared, and with which loss.
+    """Base class of the transfer policies, which select trained and shared parameters.
 
     A policy that does not change the loss defines only `plan`.
 

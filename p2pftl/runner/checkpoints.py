@@ -1,4 +1,4 @@
-"""Saves a run while it goes on, and finds the point from which it continues."""
+"""Save checkpoints during a run, and find the one from which it resumes."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ class RunSaver:
 
 @dataclass(frozen=True)
 class ResumePoint:
-    """Where a run continues.
+    """Checkpoint and recorded events from which a run resumes.
 
     Attributes:
         checkpoint: the state of all participants

@@ -1,4 +1,4 @@
-"""Checks whether attackers put the result of a run in doubt."""
+"""Mark a run as degraded if attacks may have affected it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pftl.world.topology import CLOUD
 
 
 class DoubtCheck:
-    """Event sink that finds unscripted suspects, and scripted lies that no rule stood against.
+    """Event sink that finds unscripted suspects, and attacks that the aggregator let through.
 
     A suspect that the scenario did not script is either an attacker, whose other lies may have
     passed, or an honest twin whose data were left out. Of scripted attackers the run knows every

@@ -1,4 +1,4 @@
-"""Ends a run early when a metric on the validation data of its twins does not improve any more."""
+"""Stop a run early when a validation metric no longer improves."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Passes a run's events to its sinks; a sink that fails does not end the run."""
+"""Dispatch a run's events to its sinks; a sink that fails does not end the run."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def check_sinks(sinks: Sequence[SinkPolicy]) -> None:
 
 
 class DivergedRounds:
-    """Collects the fits that diverged; a run with such fits is degraded."""
+    """Event sink that collects diverged local training, which makes a run degraded."""
 
     def __init__(self) -> None:
         self.fits: list[str] = []

@@ -1,4 +1,4 @@
-"""Checks whether the exchange of models failed although no scripted incident explains it."""
+"""Mark a run as degraded if model exchange failed without a scripted incident."""
 
 from __future__ import annotations
 

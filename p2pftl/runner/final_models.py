@@ -1,4 +1,4 @@
-"""Saves the final models of a run, and measures how much they differ."""
+"""Save the final models of a run, and measure their consensus distance."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a model file says of itself: all that is needed to build and feed its network."""
+"""Model metadata: architecture, classes and preprocessing."""
 
 from __future__ import annotations
 

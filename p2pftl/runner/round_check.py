@@ -1,4 +1,4 @@
-"""Checks that no twin skipped to a round that nobody had reached."""
+"""Detect twins that skipped to a round that nobody had reached."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from p2pftl.results.suspicion import abbreviate_names
 
 
 class RoundCheck:
-    """Event sink that notices when more twins lie about their round than the witnesses stand.
+    """Event sink that detects more forged round numbers than `pace.witnesses` tolerates.
 
     Without attackers the first twin in a round has finished the one before. This needs no script.
 

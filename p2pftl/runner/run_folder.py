@@ -1,4 +1,4 @@
-"""The folder of a run.
+"""Create and manage the output folder of a run.
 
 It is checked before anything is computed, filled once the run is planned, and removed if the run
 did not begin.

@@ -1,4 +1,4 @@
-"""The keys of a run: made or read when it starts, and the same again when it is resumed."""
+"""Create or load the signing and encryption keys of a run, and restore them on resume."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One pass over a plan: participants, events to the sinks, checkpoints and final models."""
+"""Execute one pass over a plan: the federated run or its local-only baseline."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Handles Ctrl-C, SIGTERM and a closed terminal, so that a run stops only where it is safe."""
+"""Handle Ctrl-C, SIGTERM and SIGHUP, so that a run stops only where it is safe."""
 
 from __future__ import annotations
 

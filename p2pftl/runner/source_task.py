@@ -1,4 +1,4 @@
-"""Runs in two stages: a source task, and a target scenario that starts from its weights."""
+"""Two-stage transfer learning: a source task, and a target that starts from its weights."""
 
 from __future__ import annotations
 

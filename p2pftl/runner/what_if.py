@@ -1,4 +1,4 @@
-"""Scores a twin's final model on its slices, scanned again under another protocol.
+"""Score a twin's final model on its slices, rescanned with another protocol.
 
 This is possible only for phantoms, whose true anatomy is known: an image that was acquired already
 cannot get more dose, detail or slices.

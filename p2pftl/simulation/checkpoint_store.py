@@ -1,4 +1,4 @@
-"""Saves the states of participants and checkpoints of the whole run on disk."""
+"""Save participant states and checkpoints of the whole run to disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The conductor: advances all participants through virtual time, without a barrier.
+"""Advance all participants through virtual time, without a global barrier.
 
 Each participant reports when it could send next. From this the conductor computes for each receiver
 its safe time: no further message can arrive there earlier (conservative look-ahead after Chandy,
@@ -42,7 +42,7 @@ _SCRIPTED = -1
 
 @dataclass
 class ParticipantState:
-    """What the conductor knows of one participant; all times are virtual seconds.
+    """Scheduling state of one participant; all times are virtual seconds.
 
     Attributes:
         step: result of its last step
@@ -114,7 +114,7 @@ class ParticipantState:
 
 
 class Conductor:
-    """Advances an executor through virtual time; iterating over it yields the events in order.
+    """Advance an executor through virtual time; iterating over it yields the events in order.
 
     Args:
         world: links, incidents and topology

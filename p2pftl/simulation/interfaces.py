@@ -52,7 +52,7 @@ ExecutorReport = ParticipantAdvanced | MessageDelivered | ParticipantsDied
 
 
 class Executor(Protocol):
-    """Runs all participants.
+    """Interface of an executor, which runs the participants in this process or on Ray.
 
     The steps of one participant stay in order; everything else may be reordered.
     """

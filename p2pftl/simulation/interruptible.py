@@ -1,4 +1,4 @@
-"""Wraps an executor so that Ctrl-C interrupts it only while the caller waits for it."""
+"""Wrap an executor so that Ctrl-C interrupts it only while the caller waits for it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder
 
 
 class InterruptibleExecutor:
-    """Passes all calls on to another executor.
+    """Executor wrapper that allows interrupts during blocking calls.
 
     Calls that take long run within `allow_interrupt()`. An interruption anywhere else could make
     the conductor lose an event.

@@ -1,4 +1,4 @@
-"""Runs all participants in this process: for tests, debugging, notebooks, and without Ray."""
+"""Run all participants in this process, without Ray: for tests, debugging and notebooks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder, Worker
 
 
 class LocalExecutor:
-    """Runs one participant at a time.
+    """Single-process executor that runs one participant at a time.
 
     Args:
         shuffle: draws the order of steps and deliveries, as on a busy cluster; the result of the

@@ -1,4 +1,4 @@
-"""Computes how far each participant can advance without missing a message.
+"""Lookahead for conservative discrete-event simulation: how far each participant may advance.
 
 The *safe time* of a participant is the earliest virtual time at which a message that is not sent
 yet could arrive there: the minimum, over all possible senders, of their earliest send plus the
@@ -25,7 +25,7 @@ HEAP_SLACK = 64  # outdated heap entries that are tolerated even with few partic
 
 
 class IndexedHeap:
-    """The minimum of many named values that change.
+    """Indexed min-heap of named values that can be updated.
 
     Setting a value or reading the minimum takes O(log n) time.
     """
@@ -193,7 +193,7 @@ class LookaheadGraph:
 
 @dataclass(frozen=True)
 class Reachability:
-    """Which participants can send to which, with the lowest latencies in virtual seconds.
+    """Reachability between participants, with the lowest latencies in virtual seconds.
 
     Attributes:
         twins: names of the twins

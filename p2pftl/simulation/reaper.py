@@ -1,4 +1,4 @@
-"""Cleans up after a process that was killed and could not do so itself.
+"""Clean up the processes and files of a run that was killed.
 
 `start_reaper` starts a small process that waits for the end of this one. Whatever this one starts
 inherits an environment variable, by which the reaper finds it even when its parent is gone.

@@ -1,4 +1,4 @@
-"""A worker: the participants that share one process, whichever executor runs it."""
+"""Run a group of participants in one process, under either executor."""
 
 from __future__ import annotations
 

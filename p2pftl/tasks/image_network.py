@@ -1,4 +1,4 @@
-"""A built-in network for a task on images whose answers are no classes."""
+"""Build a built-in network for an image task other than classification."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Interfaces of a task: what the twins learn, and how the rest of the program asks about it.
+"""Interfaces between the learning tasks and the rest of the program.
 
 This module imports no torch, so that reading a scenario is fast.
 """
@@ -58,7 +58,7 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
 
 @dataclass(frozen=True)
 class DataShape:
-    """What a network has to know about the data.
+    """Properties of the data that determine the shape of a network.
 
     Attributes:
         classes: names of the classes or structures
@@ -73,7 +73,7 @@ class DataShape:
 
 @dataclass(frozen=True)
 class TwinSetup:
-    """What a task is built from, for one twin.
+    """Inputs for building the task of one twin.
 
     Attributes:
         name: name of the twin
@@ -117,7 +117,7 @@ class TwinSetup:
 
 @dataclass(frozen=True)
 class ModelScores:
-    """How several models do by one measure, at a twin that nobody learnt from.
+    """Scores of several models by one metric, at a held-out twin.
 
     Attributes:
         key: name of the measure in CSV files
@@ -131,7 +131,7 @@ class ModelScores:
 
 
 class TaskPolicy(Protocol):
-    """What the twins learn (entry point `p2pftl.task`).
+    """Interface of a task in a scenario (entry point `p2pftl.task`).
 
     A task is a frozen dataclass; its fields are its keys in the scenario. If it has a field
     `weights`, the initial weights are given there, else in the section `model`. Most tasks train a
@@ -303,7 +303,7 @@ def join_names(names: Iterable[object]) -> str:
 
 
 class NetworkPolicy(Protocol):
-    """A network and how it learns from batches.
+    """Interface of a task that trains a network on batches.
 
     Attributes:
         metrics: what `score` returns

@@ -1,4 +1,4 @@
-"""What the tasks of all kinds have in common: a network, and one twin's data."""
+"""Base class of local training: a network, and one twin's data."""
 
 from __future__ import annotations
 

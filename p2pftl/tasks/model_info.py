@@ -1,4 +1,4 @@
-"""Finds out about a network, before any training, what only torch knows."""
+"""Inspect a network before training, in a process that has torch."""
 
 from __future__ import annotations
 

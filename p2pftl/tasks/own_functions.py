@@ -1,4 +1,4 @@
-"""Tries the loss and the augmentation of a user, before a run begins."""
+"""Validate a custom loss and augmentation before a run begins."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a twin answers for a few drawn images, so that a saved model can be compared with its run.
+"""Record a twin's outputs on probe images, to verify a saved model against its run.
 
 No image of a patient takes part. The images belong to the format of the card: other images would
 make every saved model fail. This module imports torch only where it computes.

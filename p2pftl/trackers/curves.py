@@ -1,4 +1,4 @@
-"""Turns the events of a run into points of curves, which are the same in every tracker."""
+"""Convert the events of a run into learning curves, the same for every tracker."""
 
 from __future__ import annotations
 

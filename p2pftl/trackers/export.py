@@ -1,4 +1,4 @@
-"""Writes a run that is over to a tracker."""
+"""Export a finished run to an experiment tracker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The sink `mlflow`."""
+"""Log a run to MLflow (sink `mlflow`)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ STATUSES = {"done": "FINISHED", "degraded": "FINISHED", "interrupted": "KILLED",
 
 @dataclass(frozen=True)
 class MLflow(Tracker):
-    """Writes curves and settings to MLflow.
+    """Log learning curves and settings to MLflow.
 
     Attributes:
         uri: tracking URI of a server or database; if empty, mlflow.db in the working folder

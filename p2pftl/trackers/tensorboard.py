@@ -1,4 +1,4 @@
-"""The sink `tensorboard`."""
+"""Log a run to TensorBoard (sink `tensorboard`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pftl.trackers.tracker import TrackedRun, Tracker, WritePoints
 
 @dataclass(frozen=True)
 class TensorBoard(Tracker):
-    """Writes curves and settings to sinks/tensorboard/ in the run folder."""
+    """Log learning curves and settings to sinks/tensorboard/ in the run folder."""
 
     extra = "tensorboard"
     modules = ("tensorboard",)

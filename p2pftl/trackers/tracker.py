@@ -1,4 +1,4 @@
-"""What the trackers share: what they are told of a run, and when."""
+"""Base class of the experiment trackers."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ WritePoints = Callable[[Sequence[Point]], None]
 
 @dataclass
 class TrackedRun:
-    """A run as a tracker sees it.
+    """Metadata of a run that an experiment tracker receives.
 
     Attributes:
         name: name of its folder

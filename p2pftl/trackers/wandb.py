@@ -1,4 +1,4 @@
-"""The sink `wandb`."""
+"""Log a run to Weights & Biases (sink `wandb`)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ PRIVATE_SETTINGS: dict[str, Any] = {
 
 @dataclass(frozen=True)
 class WeightsAndBiases(Tracker):
-    """Writes curves and settings to sinks/wandb/ in the run folder, for `wandb sync`.
+    """Log learning curves and settings to sinks/wandb/ in the run folder, for `wandb sync`.
 
     Attributes:
         project: name of the project; if empty, that of the scenario

@@ -1,4 +1,4 @@
-"""The audit finds a model that has learnt its patients by heart, and nothing in a private one."""
+"""Test that membership inference exposes an overfitted model, and not a private one."""
 
 from __future__ import annotations
 

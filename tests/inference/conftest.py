@@ -1,4 +1,4 @@
-"""Small data in files, and a way to run it from Python."""
+"""Fixtures: small data files, and runs from Python."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs from Python and from a notebook."""
+"""Test the Python API, also from a notebook."""
 
 from __future__ import annotations
 

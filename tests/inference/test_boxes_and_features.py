@@ -1,4 +1,4 @@
-"""Detectors answer in the pixels of the user's files, and encoders with features."""
+"""Test inference with detectors and encoders."""
 
 from __future__ import annotations
 

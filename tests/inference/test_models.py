@@ -1,4 +1,4 @@
-"""A model that has left its run answers as it did there."""
+"""Test that a loaded or exported model predicts as it did in its run."""
 
 from __future__ import annotations
 

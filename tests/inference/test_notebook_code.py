@@ -1,4 +1,4 @@
-"""Classes of a notebook, which has cells and no file, as a module."""
+"""Test turning the classes of a notebook into a module."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Saved and exported models of every task are held to what their run answered and scored."""
+"""Test saved and exported models of every task against the outputs of their run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A task with a known answer: is there a bright blob in the noise?"""
+"""Toy classification data: a bright blob in noise, or none."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shifts and mirror images: drawn anew each time, by name, and nothing else changes."""
+"""Test random shifts and flips."""
 
 from __future__ import annotations
 

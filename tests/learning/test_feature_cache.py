@@ -1,6 +1,4 @@
-"""Frozen features: kept or computed again, at any batch size and in any order, the bytes are the
-same.
-"""
+"""Test that cached and recomputed features give the same bytes."""
 
 from __future__ import annotations
 

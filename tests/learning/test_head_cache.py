@@ -1,4 +1,4 @@
-"""The feature cache of tasks other than classification."""
+"""Test the feature cache of tasks other than classification."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attackers are named in events, terminal and report, and a result in doubt ends `degraded`."""
+"""Test that attackers are reported, and that a run they may have affected is degraded."""
 
 from __future__ import annotations
 

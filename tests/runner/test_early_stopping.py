@@ -1,4 +1,4 @@
-"""`stop`: a run ends early, in the same round wherever it runs and however often it is resumed."""
+"""Test that early stopping is deterministic across execution orders and resumes."""
 
 from __future__ import annotations
 

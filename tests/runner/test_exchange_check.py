@@ -1,4 +1,4 @@
-"""A run in which the exchange failed unscripted is not simply done."""
+"""Test that a run whose model exchange failed is degraded."""
 
 from __future__ import annotations
 

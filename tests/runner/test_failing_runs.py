@@ -1,6 +1,4 @@
-"""A run that cannot be: one line with a code, exit code 2, within seconds, and no folder left
-behind (TRUST.md section 8).
-"""
+"""Test that an invalid run ends with one error line and exit code 2, and leaves no folder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`p2pftl run --resume`: whatever ended a run, it continues to the result of an undisturbed one."""
+"""Test that `p2pftl run --resume` gives the result of an uninterrupted run."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""`p2pftl run` from the scenario to the report: both executors, every policy family, every data
-source, and what went wrong.
-"""
+"""Test `p2pftl run` with both executors, every policy family and every data source."""
 
 from __future__ import annotations
 

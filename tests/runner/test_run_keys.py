@@ -1,4 +1,4 @@
-"""Keys that a run makes, and keys that its user gives."""
+"""Test generated and user-supplied keys of a run."""
 
 from __future__ import annotations
 

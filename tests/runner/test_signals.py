@@ -1,6 +1,4 @@
-"""Ctrl-C, SIGTERM and a closed terminal at any moment: out within seconds, nothing left running,
-what was done can be read.
-"""
+"""Test that SIGINT, SIGTERM and SIGHUP end a run promptly and cleanly at any moment."""
 
 from __future__ import annotations
 

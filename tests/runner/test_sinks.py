@@ -1,4 +1,4 @@
-"""Sinks of one's own hear every event, are closed, and cannot end a run."""
+"""Test that custom sinks receive every event, are closed, and cannot end a run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What-if in a run: the final model on slices scanned anew, and why not where that cannot be."""
+"""Test scoring a final model on rescanned slices."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A saved state is whole or it is refused, and going on from it is going on as if nothing had
-happened.
-"""
+"""Test that saved states are atomic, validated, and restore a participant exactly."""
 
 from __future__ import annotations
 

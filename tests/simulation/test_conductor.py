@@ -1,6 +1,4 @@
-"""The conductor lets everybody go as far as nothing can surprise them, loses no event, and survives
-every death.
-"""
+"""Test the conductor: causality, event order, interruption and crash recovery."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turns: so many at a time, in whatever process, and a dead holder gives its place back."""
+"""Test that CPU slots limit concurrency across processes and survive a dead holder."""
 
 from __future__ import annotations
 

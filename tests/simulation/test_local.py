@@ -1,4 +1,4 @@
-"""In this process: the same run whatever order answers and deliveries come in."""
+"""Test that the local executor's results do not depend on the order of execution."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The kept-up horizon says at every moment exactly what Dijkstra's algorithm over everybody
-would.
-"""
+"""Test the incremental lookahead against Dijkstra's algorithm."""
 
 from __future__ import annotations
 

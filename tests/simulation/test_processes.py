@@ -1,4 +1,4 @@
-"""Processes that outlive nobody."""
+"""Test finding and ending child processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is killed leaves nothing behind."""
+"""Test that a killed run leaves no processes or temporary files."""
 
 from __future__ import annotations
 

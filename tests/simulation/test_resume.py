@@ -1,4 +1,4 @@
-"""A run that continues from a checkpoint ends as if it had never stopped."""
+"""Test that a simulation resumed from a checkpoint equals an uninterrupted one."""
 
 from __future__ import annotations
 

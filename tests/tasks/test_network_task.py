@@ -1,4 +1,4 @@
-"""A task of one's own, with what `NetworkTask` does unless told otherwise."""
+"""Test the defaults of `NetworkTask` for custom tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Events become points with rising steps, and means over the twins."""
+"""Test the conversion of events into learning curves."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each tracker's own library reads back what a run, a resumed run and `export` wrote."""
+"""Test each tracker by reading its log back with its own library."""
 
 from __future__ import annotations
 

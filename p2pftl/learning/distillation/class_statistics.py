@@ -1,4 +1,4 @@
-"""Class statistics of embeddings: sums that add up over twins, and the classifier they give.
+"""Additive class statistics of embeddings, and the closed-form head (LDA) from them.
 
 They are stored as one vector: [sum per class, classes x width | sum of outer products, upper
 triangle, width (width + 1) / 2 | images per class].

@@ -60,7 +60,7 @@ class Student:
 
 
 class DistillationPolicy(Protocol):
-    """Defines how a twin learns from its teachers' models (entry point `p2pftl.knowledge`)."""
+    """Interface of knowledge distillation between twins (entry point `p2pftl.knowledge`)."""
 
     def relative_cost(self, teachers: int) -> float:
         """Return the computing time of a fit with `teachers` teachers, relative to one without.

@@ -1,4 +1,4 @@
-"""Losses for learning from other models: a peer that learns too, or teachers that do not change."""
+"""Losses for knowledge distillation and mutual learning."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def train_with_distillation(
 
 
 class NoDistillation:
-    """Changes no loss; the fit only starts from other parameters."""
+    """No distillation loss; training only starts from other parameters."""
 
     def __init__(self, start: Vector) -> None:
         self.start = start

@@ -1,4 +1,4 @@
-"""Classify images with any network: one of the user's own, or of an installed library."""
+"""Classify images with a custom network, or one from an installed library."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Networks with several outputs: the first is the answer, the others help to train it."""
+"""Deep supervision: the first output is the prediction, the others are auxiliary."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pftl.learning.networks.flat_module import iterate_tensors
 
 
 class SeveralOutputs(tuple[Tensor, ...]):
-    """Outputs of the same shape, the answer first."""
+    """Outputs of the same shape, the main one first."""
 
 
 def choose_outputs(

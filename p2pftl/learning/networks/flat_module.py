@@ -1,4 +1,4 @@
-"""Any `nn.Module` behind one flat vector, whatever it computes.
+"""Expose the parameters of any `nn.Module` as one flat vector.
 
 The module is built once per process; the parameters of the twins are loaded into it in turn.
 """

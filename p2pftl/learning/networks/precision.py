@@ -1,4 +1,4 @@
-"""Precision and device of a network: resolves `auto`, and switches bfloat16 on."""
+"""Resolve the precision and device of a network, and enable bfloat16 autocast."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads pretrained weights from a safetensors file, or from torchvision by name."""
+"""Load pretrained weights from a safetensors file, or from torchvision by name."""
 
 from __future__ import annotations
 

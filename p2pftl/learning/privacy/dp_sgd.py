@@ -1,4 +1,4 @@
-"""DP-SGD for any task (Abadi et al. 2016; ALGORITHMS.md section 11).
+"""DP-SGD for any task (Abadi et al. 2016; docs/privacy.md).
 
 In each step every unit, a patient or an image, is in the batch with the same probability,
 independently of the others. The network sees each unit alone, so no layer and no loss can mix two.
@@ -80,7 +80,7 @@ def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
 
 @dataclass
 class PrivateTraining:
-    """One fit by DP-SGD. Norm statistics stay as they are, because no noise covers them.
+    """Local training by DP-SGD. Norm statistics stay fixed, because no noise covers them.
 
     Attributes:
         network: network to compute with; its parameters are overwritten

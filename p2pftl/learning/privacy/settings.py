@@ -1,4 +1,4 @@
-"""Settings of differential privacy, and what follows from them for one twin. Imports no torch."""
+"""Differential privacy settings, and each twin's Gaussian mechanism. Imports no torch."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Privacy:
 
 @dataclass(frozen=True)
 class GaussianMechanism:
-    """How one twin samples its units and adds noise.
+    """Subsampled Gaussian mechanism of one twin.
 
     Attributes:
         privacy: the section `privacy` of the scenario

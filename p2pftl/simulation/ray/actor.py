@@ -1,4 +1,4 @@
-"""A worker in a Ray actor.
+"""Ray actor that hosts a worker and its participants.
 
 One thread runs the participants; others receive orders and messages, send messages and report to
 the driver.
@@ -46,14 +46,14 @@ MAX_INLINE_BYTES = 100_000  # larger payloads go through Ray's object store
 
 @dataclass(frozen=True)
 class ActorFailure:
-    """An error in an actor, without the text of foreign exceptions, which may hold patient data."""
+    """Error in an actor, without the text of foreign exceptions, which may hold patient data."""
 
     error: P2pftlError
 
 
 @dataclass(frozen=True)
 class ActorLocation:
-    """Where an actor runs.
+    """Process and machine of an actor.
 
     Attributes:
         pid: process id
@@ -85,7 +85,7 @@ class ActorStep:
 
 @dataclass(frozen=True)
 class ActorNews:
-    """What happened in an actor since its last news.
+    """Steps and deliveries in an actor since its last report.
 
     Attributes:
         run: number of the start that the news belong to
@@ -176,7 +176,7 @@ class _Outbox:
 
 
 class WorkerActor:
-    """Runs a worker in its own process.
+    """Ray actor that runs one worker in its own process.
 
     Every method may be called at any time. Only one thread uses the worker.
 

@@ -1,4 +1,4 @@
-"""The actors of an executor: starts them, places them on machines, and ends them reliably."""
+"""Start, place and stop the Ray actors of an executor."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CUSTOM_RESOURCE_SHARE = 0.001  # small, because the resource only decides where 
 
 @dataclass
 class ActorRecord:
-    """An actor, and what the driver knows of it.
+    """Handle, placement and status of one actor.
 
     Attributes:
         actor: Ray's handle of the actor

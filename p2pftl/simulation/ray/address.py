@@ -1,6 +1,4 @@
-"""Is there a Ray cluster at this address, and may we use it? Asked at once: Ray takes from 20
-seconds to for ever to say no.
-"""
+"""Check the address and token of a Ray cluster; Ray itself may take minutes to refuse them."""
 
 from __future__ import annotations
 

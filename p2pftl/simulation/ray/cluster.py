@@ -1,4 +1,4 @@
-"""The connection to Ray: a private cluster on this machine, or an existing one by its address."""
+"""Start a private Ray cluster on this machine, or connect to an existing one."""
 
 from __future__ import annotations
 

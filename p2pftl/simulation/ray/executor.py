@@ -1,4 +1,4 @@
-"""Runs the participants as Ray actors, one for each worker group.
+"""Run the participants as Ray actors, one for each worker group.
 
 Messages go directly from actor to actor. The driver gets their headers, their times, and which of
 them have arrived. Actors never wait for each other. At each actor one call waits for news and
@@ -51,7 +51,7 @@ MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
 
 
 class RayExecutor:
-    """Runs the participants as Ray actors.
+    """Executor that runs the participants as Ray actors.
 
     Args:
         run: identifier of the run, Ray's namespace for the names of the actors

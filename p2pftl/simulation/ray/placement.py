@@ -1,4 +1,4 @@
-"""Chooses a machine of the cluster, and a share of its GPUs, for each worker."""
+"""Choose a machine of the cluster, and a share of its GPUs, for each worker."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Machine:
 
 @dataclass(frozen=True)
 class WorkerPlacement:
-    """Where a worker runs.
+    """Machine and GPU share assigned to a worker.
 
     Attributes:
         machine: id of the machine

@@ -1,4 +1,4 @@
-"""Ends actors that are frozen, so that their participants can be revived.
+"""Kill unresponsive actors, so that their participants can be revived.
 
 A process that is stopped by a signal or swapped out keeps its connections, so Ray waits for it for
 ever.

@@ -1,4 +1,4 @@
-"""Base of the tasks whose knowledge policy has parameters of its own, behind those of the model."""
+"""Base class of the tasks whose knowledge policy appends parameters to those of the model."""
 
 from __future__ import annotations
 

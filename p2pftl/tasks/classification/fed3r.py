@@ -1,4 +1,4 @@
-"""Fed3R's task: a head from all twins' class statistics, computed once, then trained."""
+"""Fed3R's task: a closed-form head from all twins' class statistics, then fine-tuning."""
 
 from __future__ import annotations
 

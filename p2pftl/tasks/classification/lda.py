@@ -1,4 +1,4 @@
-"""Classification with a head that is computed from all twins' class statistics."""
+"""Classification with a closed-form head (LDA) from all twins' class statistics."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class StatisticsTask(ExtendedParametersTask[P]):
 
 @dataclass(frozen=True)
 class LdaTask(StatisticsTask[LdaHead]):
-    """Trains with an ordinary head, and renews the statistics after each fit."""
+    """Train with an ordinary head, and update the class statistics after each round."""
 
     def train_locally(
         self,

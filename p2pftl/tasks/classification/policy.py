@@ -1,4 +1,4 @@
-"""Classification of images, as a task.
+"""Image classification task.
 
 This module imports no torch, so that reading a scenario is fast.
 """
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Classification(TaskPolicy):
-    """Tell images apart, with the network of the section `model`."""
+    """Classify images with the configured model."""
 
     metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "volume_labels")

@@ -1,4 +1,4 @@
-"""Computes overlaps and deltas of boxes, and matches proposals with the ground truth.
+"""Box geometry: IoU, regression deltas, and matching of proposals with the ground truth.
 
 Boxes are tensors [n, 4] with left, top, right and bottom in pixels.
 """

@@ -1,4 +1,4 @@
-"""Computes average precision as COCO defines it, and other metrics of detections.
+"""COCO average precision and other detection metrics.
 
 See ALGORITHMS.md §13. It is implemented here because torchmetrics' MeanAveragePrecision needs
 pycocotools or faster-coco-eval. Both agree where torchmetrics' own torch version can be made to run

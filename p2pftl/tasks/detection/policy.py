@@ -1,4 +1,4 @@
-"""Detection of findings in images with boxes, as a task.
+"""Object detection task.
 
 This module imports no torch, so that reading a scenario is fast.
 """
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Detection(DetectorSpec, TaskPolicy):
-    """Find objects in images with boxes, with a Cascade R-CNN (Cai and Vasconcelos 2018)."""
+    """Detect objects in images with a Cascade R-CNN (Cai and Vasconcelos 2018)."""
 
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("boxes",)
     output_names: ClassVar[tuple[str, ...]] = ("boxes",)

@@ -73,7 +73,7 @@ class EncoderSpec:
 
 @dataclass(frozen=True)
 class Masking:
-    """Which part of an image is masked (SimMIM, Xie et al. 2022).
+    """Patch masking for masked image modelling (SimMIM, Xie et al. 2022).
 
     Attributes:
         unit: side of a masked square, pixels
@@ -86,7 +86,7 @@ class Masking:
 
 @dataclass(frozen=True)
 class Fusion:
-    """How several encoders are merged into one, without labels (ALGORITHMS.md section 8).
+    """Settings for fusing several encoders into one, without labels (docs/universal.md).
 
     Attributes:
         mode: `average`: the mean of the encoders; `distil`: a student that starts from the mean and

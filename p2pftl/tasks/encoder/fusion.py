@@ -1,4 +1,4 @@
-"""Merges encoders that were trained separately, with images but without labels."""
+"""Fuse separately trained encoders, using unlabelled images."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scores an encoder on a domain, with a linear probe on its frozen features."""
+"""Evaluate an encoder on a domain, with a linear probe on its frozen features."""
 
 from __future__ import annotations
 

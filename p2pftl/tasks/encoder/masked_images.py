@@ -1,4 +1,4 @@
-"""Training of an encoder on masked images, which needs no labels."""
+"""Self-supervised training of an encoder by masked image modelling."""
 
 from __future__ import annotations
 

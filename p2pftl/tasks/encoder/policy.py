@@ -59,7 +59,7 @@ _UNSUPPORTED_SETTINGS = {
 
 @dataclass(frozen=True)
 class EncoderTask(TaskPolicy):
-    """What both tasks have in common.
+    """Base class of the tasks that train an encoder.
 
     Attributes:
         width: channels after the encoder's first layer
@@ -203,7 +203,7 @@ class UniversalEncoder(EncoderTask):
 
 @dataclass(frozen=True)
 class MaskedImages(EncoderTask):
-    """Train an encoder without labels: it learns to restore masked images (Xie et al. 2022).
+    """Pretrain an encoder without labels, by masked image modelling (Xie et al. 2022).
 
     Attributes:
         unit: side of a masked square, pixels

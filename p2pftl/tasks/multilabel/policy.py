@@ -1,4 +1,4 @@
-"""Several labels for each image, such as findings that may occur together.
+"""Multi-label classification task, such as findings that may occur together.
 
 This module imports no torch, so that reading a scenario is fast.
 """
@@ -26,7 +26,7 @@ Values = npt.NDArray[np.float64]
 
 @dataclass(frozen=True)
 class Multilabel(TargetTask):
-    """Tell for each of several labels whether an image has it.
+    """Predict several binary labels for each image (multi-label classification).
 
     The loss is the binary cross-entropy. A label that is unknown for an image is left out of loss
     and metrics.

@@ -1,4 +1,4 @@
-"""A number for each image, such as an emphysema index or a dose.
+"""Image regression task, such as an emphysema index or a dose.
 
 This module imports no torch, so that reading a scenario is fast.
 """
@@ -32,7 +32,7 @@ Values = npt.NDArray[np.float64]
 
 @dataclass(frozen=True)
 class Regression(TargetTask):
-    """Estimate a number for each image.
+    """Predict a continuous value for each image.
 
     The network learns (value - mean) / deviation. All twins use the same two numbers, else what
     they exchange would not fit.

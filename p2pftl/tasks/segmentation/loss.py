@@ -1,4 +1,4 @@
-"""Cross-entropy plus soft Dice, where some structures were not contoured."""
+"""Cross-entropy plus soft Dice loss for partially labelled volumes."""
 
 from __future__ import annotations
 

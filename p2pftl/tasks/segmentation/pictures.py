@@ -1,4 +1,4 @@
-"""Pictures of segmented patients: the outlines of the masks and of the answers."""
+"""Draw the outlines of true and predicted segmentation masks."""
 
 from __future__ import annotations
 

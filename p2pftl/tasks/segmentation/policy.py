@@ -1,4 +1,4 @@
-"""Segmentation of structures in CT volumes: its settings, and where each part is computed.
+"""Segmentation task for CT volumes.
 
 This module imports no torch, so that reading a scenario is fast.
 """
@@ -55,7 +55,7 @@ LEVELS = {2: 4, 3: 3}
 
 @dataclass(frozen=True)
 class Segmentation(NetworkTask):
-    """Find the voxels of each structure in CT volumes, with a compact U-Net.
+    """Segment structures in CT volumes with a compact U-Net.
 
     The loss is cross-entropy plus soft Dice. A structure that a site did not contour is unknown
     there, not background: loss and metrics leave it out.

@@ -1,4 +1,4 @@
-"""Segmentation of whole volumes, window by window."""
+"""Sliding-window inference on whole volumes."""
 
 from __future__ import annotations
 

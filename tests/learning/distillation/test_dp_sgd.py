@@ -1,4 +1,4 @@
-"""ProxyFL's noise: what it spends, and the steps that it is added to."""
+"""Test DP-SGD for the proxy model of ProxyFL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Adapters: nothing at first, then all that changes.
+"""Test adapters: identity at initialisation, and training over a frozen network.
 
 A few kilobytes that learn more than a head does.
 """

@@ -1,4 +1,4 @@
-"""Any network as a classifier: it learns as the built-in ones do, or is refused with the reason."""
+"""Test custom networks as classifiers, and the errors for unsuitable ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Networks with several outputs train as nnU-Net's deep supervision does, and answer with one."""
+"""Test deep supervision as in nnU-Net."""
 
 from __future__ import annotations
 

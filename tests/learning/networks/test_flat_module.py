@@ -1,4 +1,4 @@
-"""Any module behind one flat vector: it trains as in plain PyTorch, and twins can take turns."""
+"""Test that a module behind a flat vector trains as in plain PyTorch."""
 
 from __future__ import annotations
 

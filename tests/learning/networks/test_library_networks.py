@@ -1,4 +1,4 @@
-"""Networks of MONAI, timm and torchvision: they are trained, or refused with the reason."""
+"""Test networks from MONAI, timm and torchvision."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A head on every level: the same body, a wider embedding, and everything else as ever."""
+"""Test the head that pools features from every layer group."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The accountant against Google's dp-accounting, and the search for the noise."""
+"""Test the Renyi accountant against Google's dp-accounting, and noise calibration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps of DP-SGD: what one patient can change, and how much noise covers it."""
+"""Test the sensitivity and the noise of DP-SGD steps."""
 
 from __future__ import annotations
 

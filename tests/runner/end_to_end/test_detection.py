@@ -1,4 +1,4 @@
-"""A detector under gossip: one tiny run from scenario to report, and what is refused."""
+"""Test object detection from scenario to report, and its invalid settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Knowledge policies in a run of twins: what was heard in one round is learnt from in the next."""
+"""Test knowledge distillation between twins in whole runs."""
 
 from __future__ import annotations
 

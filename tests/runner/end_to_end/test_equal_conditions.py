@@ -1,4 +1,4 @@
-"""What helps one method is there for all: alone, with a cloud, and in the intervals."""
+"""Test that methods and their baselines are evaluated under equal conditions."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The transfer ledger of whole runs: a gate that watches changes nothing, one that refuses keeps a
-bad neighbour out.
-"""
+"""Test the measured gain of each exchange, and gates that reject harmful neighbours."""
 
 from __future__ import annotations
 

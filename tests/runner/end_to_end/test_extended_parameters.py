@@ -1,6 +1,4 @@
-"""Knowledge policies with entries of their own behind the model's, in a run of twins: ProxyFL and
-prototypes.
-"""
+"""Test ProxyFL, FedProto, LDA and SCAFFOLD, which extend the parameter vector, in whole runs."""
 
 from __future__ import annotations
 

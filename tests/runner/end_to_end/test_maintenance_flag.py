@@ -1,6 +1,4 @@
-"""A model that got worse raises a flag at its scanner, which asks for a phantom and stops
-nothing.
-"""
+"""Test that a degraded model flags its scanner for a QA phantom scan."""
 
 from __future__ import annotations
 

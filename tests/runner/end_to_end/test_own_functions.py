@@ -1,4 +1,4 @@
-"""A loss, an augmentation and metrics of the user's own, named one by one."""
+"""Test custom losses, augmentations and metrics in whole runs."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Def-KT where averaging fails: two groups of scanners whose radiologists contradict each other, on
-phantoms.
-"""
+"""Test Def-KT against averaging on two groups of twins with contradictory labels."""
 
 from __future__ import annotations
 

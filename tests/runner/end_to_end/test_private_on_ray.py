@@ -1,4 +1,4 @@
-"""Runs with the section `privacy` on Ray: the same digest, and a ledger that outlives a kill."""
+"""Test DP-SGD on Ray: the same digest, and a privacy budget that survives a kill."""
 
 from __future__ import annotations
 

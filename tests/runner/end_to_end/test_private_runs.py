@@ -1,4 +1,4 @@
-"""Whole runs with the section `privacy`: what they spend, say and refuse."""
+"""Test DP-SGD in whole runs: budget, reporting and invalid settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Segmentation under gossip: tiny runs from scenario to report."""
+"""Test segmentation from scenario to report."""
 
 from __future__ import annotations
 

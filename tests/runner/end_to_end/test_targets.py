@@ -1,4 +1,4 @@
-"""Tasks whose images have values instead of a class, from scenario to report."""
+"""Test multi-label classification and regression from scenario to report."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A source task is run first, and every twin starts from its model: `source:` from the scenario to
-the report.
-"""
+"""Test two-stage transfer learning (`source:`) from scenario to report."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The universal model as a user meets it: stage 0, private heads, a cloud that fuses encoders, a
-domain left out, and what is refused.
-"""
+"""Test the universal encoder in whole runs: pretraining, private heads and fusion."""
 
 from __future__ import annotations
 

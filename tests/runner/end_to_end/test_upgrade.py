@@ -1,4 +1,4 @@
-"""A scanner gets another protocol: its twin re-learns, and the run counts the days."""
+"""Test adaptation and recovery time after a scanner's protocol changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Several machines: twins spread over them and live where their data lie.
+"""Test multi-machine clusters: placement, data locality and lost machines.
 
 A machine that is lost takes nobody with it for good.
 """

@@ -1,4 +1,4 @@
-"""Ray on machines whose folders do not suit it."""
+"""Test Ray's temporary folder and token on machines with unusual folders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ray only carries: the same bytes as in one process.
+"""Test that Ray gives the results of the local executor, and recovers from dead actors.
 
 Whoever is killed comes back or is named; nothing is left behind.
 """

@@ -1,4 +1,4 @@
-"""Where crews live is decided by what the machines have, and by where data lie.
+"""Test the placement of workers by cores, GPUs and data location.
 
 Nothing here needs Ray.
 """

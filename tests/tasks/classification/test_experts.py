@@ -1,4 +1,4 @@
-"""dFLMoE: a mixture of the own head and those of neighbours."""
+"""Test dFLMoE: a mixture of the own head and those of neighbours."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A head that all twins compute once from their statistics, and that is trained afterwards."""
+"""Test Fed3R: a closed-form head that is computed once and then trained."""
 
 from __future__ import annotations
 

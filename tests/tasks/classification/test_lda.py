@@ -1,6 +1,4 @@
-"""A head in closed form: moments that add up, the discriminant that follows, and the task that
-keeps both.
-"""
+"""Test the closed-form head (LDA) and its additive class statistics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""FedProto's task: sums and counts of embeddings, their merge, and the pull towards them."""
+"""Test FedProto: class prototypes, their merge and the prototype loss."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""ProxyFL's task: the published losses on both sides, the private model kept, the proxy alone
-shared.
-"""
+"""Test ProxyFL: the published losses, and that only the proxy is shared."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SCAFFOLD: the published update of the control variates, and what they are good for."""
+"""Test SCAFFOLD's control variates."""
 
 from __future__ import annotations
 

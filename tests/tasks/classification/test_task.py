@@ -1,6 +1,4 @@
-"""A task in other scenes: studies that came or went since, and a scanner that was changed on
-purpose.
-"""
+"""Test classification with arriving and withdrawn studies, and a changed scanner."""
 
 from __future__ import annotations
 

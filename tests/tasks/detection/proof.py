@@ -1,4 +1,4 @@
-"""The cascade against its controls: same first values, same images, same order, phantom nodules.
+"""Compare the cascade with its ablations on synthetic nodules, under equal conditions.
 
 `python -m tests.tasks.detection.proof 1 2 3` prints a table for the seeds 1, 2 and 3 (about six
 minutes of one core each); with `fine` after them, of detectors that pool small regions at stride 2.

@@ -1,6 +1,4 @@
-"""A detection task with a known answer: bright squares (and, as a second kind, dark ones) in the
-noise.
-"""
+"""Toy detection data: bright and dark squares in noise."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Detection as a task: it starts from the backbone of a classifier."""
+"""Test that a detector starts from the backbone of a classifier."""
 
 from __future__ import annotations
 

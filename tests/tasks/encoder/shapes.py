@@ -1,4 +1,4 @@
-"""Images with something to restore, and label sets that differ."""
+"""Toy images for masked image modelling, with differing label sets."""
 
 from __future__ import annotations
 

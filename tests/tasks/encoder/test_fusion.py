@@ -1,4 +1,4 @@
-"""Encoders become one, without a label."""
+"""Test the label-free fusion of encoders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Under gossip and with a cloud: what twins with other label sets say to each other."""
+"""Test the messages of twins with different label sets, under gossip and with a cloud."""
 
 from __future__ import annotations
 

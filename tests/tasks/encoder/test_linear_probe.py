@@ -1,4 +1,4 @@
-"""What an encoder knows, measured."""
+"""Test linear probing of an encoder."""
 
 from __future__ import annotations
 

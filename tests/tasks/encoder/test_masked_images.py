@@ -1,4 +1,4 @@
-"""Masked images as a task."""
+"""Test masked image modelling."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One encoder with either end."""
+"""Test the encoder with a head and with a decoder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Twins whose classes differ, with one encoder and one layout."""
+"""Test a shared encoder with private heads for different classes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Several labels for each image: loss and metrics leave out what is unknown."""
+"""Test that multi-label loss and metrics ignore unknown labels."""
 
 from __future__ import annotations
 

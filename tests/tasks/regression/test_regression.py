@@ -1,4 +1,4 @@
-"""A number for each image: the network learns it in standard deviations, metrics have its unit."""
+"""Test regression: standardised targets, and metrics in the original unit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Twins that segment learn from each other's models, structures they have not contoured too."""
+"""Test knowledge distillation for segmentation with partial labels."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Learning of a twin, with segmentation as the task."""
+"""Test local training for segmentation."""
 
 from __future__ import annotations
 
