@@ -108,7 +108,10 @@ class ExchangeCheck:
             failed |= self._unawaited
         aborted = self._sums.aborted.total()
         if aborted and aborted >= FAILED_SHARE * (aborted + self._sums.completed):
-            return [f"{self._sums.describe()}; try a longer pace.deadline or a smaller masks.k"]
+            return [
+                f"{self._sums.describe()}; try a longer pace.deadline or a smaller"
+                " secure_aggregation.k"
+            ]
         return [_describe_failure(failed)] if failed else []
 
     def _has_failed(self, name: str) -> bool:

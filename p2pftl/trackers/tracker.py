@@ -24,7 +24,7 @@ WRITE_SECONDS = 5.0  # within a round, points are collected for so long
 # Of the scenario, trackers get the numbers below these keys, and of their texts only NAME_KEYS:
 # any other text, and anything else in `data`, may be a path or name a patient.
 TRACKED_KEYS = re.compile(
-    r"(rounds|seed|topology|model|task|fit|fine_tune|compute|transfer|knowledge|aggregator|codec"
+    r"(rounds|seed|topology|model|task|training|fine_tune|compute|transfer|knowledge|aggregator|codec"
     r"|partners|pace|mixing|gate|cloud|links|stop|data\.(use|split|test|validation|size))(\.|$)"
 )
 NAME_KEYS = ("use", "backbone", "optimizer", "loss", "precision", "metric")

@@ -469,11 +469,11 @@ def test_the_work_per_event_does_not_grow_with_the_number_of_twins(
         }
         run, count = toy(topology, rounds=3, pace=pace, speeds=speeds), Counter[str]()
 
-        def watch(message: Any, event: str, _: Any) -> None:
-            if event == "call" and message.f_code.co_filename.endswith(
-                ("conductor.py", "horizon.py")
+        def watch(frame: Any, event: str, _: Any) -> None:
+            if event == "call" and frame.f_code.co_filename.endswith(
+                ("conductor.py", "lookahead.py")
             ):
-                count[message.f_code.co_name] += 1
+                count[frame.f_code.co_name] += 1
 
         executor = LocalExecutor()
         conductor = Conductor(
