@@ -1,6 +1,6 @@
 """Measure the time to simulate months of scanner operation and to read the logs back.
 
-The aim of issue 4: 24 months of 20 scanners in under 60 s on two cores. Each figure comes from a
+The aim: 24 months of 20 scanners in under 60 s on two cores. Each figure comes from a
 process of its own; with more than one worker the scanners are dealt out to as many processes, and
 the digest must stay the same.
 

@@ -39,7 +39,6 @@ class Score(TypedDict):
         accuracy: fraction of correct predictions
         balanced_accuracy: mean recall over the classes that occur
         precision: macro average over all classes; 0 for a class that is never predicted
-            (ALGORITHMS.md §13)
         recall: macro average over all classes; 0 for a class that does not occur
         f1: macro average over all classes; 0 for a class that neither occurs nor is predicted
         auroc: binary, or one-vs-rest, macro average over the classes that occur

@@ -15,7 +15,7 @@ def prepare_torch() -> None:
 
     Call it before the first tensor operation.
 
-    One and two threads give different bits (TRUST.md §9). May be called again at any time; a thread
+    One and two threads give different bits. May be called again at any time; a thread
     pool that already runs is left as it is. On a GPU: no TensorFloat-32, no algorithms that sum in
     any order.
     """

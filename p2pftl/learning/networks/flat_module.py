@@ -202,7 +202,7 @@ class FlatModule:
 
         A module with none of its own in it runs in evaluation mode. A module without parameters
         (dropout) follows its layer group. A norm module whose statistics are not in it keeps them
-        fixed (ALGORITHMS.md §4).
+        fixed.
         """
         chosen = frozenset(trained)
         for name, parameter in self.parameters.items():

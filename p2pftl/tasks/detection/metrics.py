@@ -1,6 +1,6 @@
 """COCO average precision and other detection metrics.
 
-See ALGORITHMS.md §13. It is implemented here because torchmetrics' MeanAveragePrecision needs
+It is implemented here because torchmetrics' MeanAveragePrecision needs
 pycocotools or faster-coco-eval. Both agree where torchmetrics' own torch version can be made to run
 (tests/tasks/detection/test_average_precision.py).
 """

@@ -9,7 +9,7 @@ from tests.tasks.detection.proof import CASCADE, CONTROLS, Trial, compared, rise
 
 @pytest.mark.slow
 def test_the_second_stage_is_handed_better_boxes_than_the_first(tmp_path: Path) -> None:
-    """ALGORITHMS.md §7: the overlap of stage inputs rises on trained weights.
+    """Cai and Vasconcelos 2018: the overlap of stage inputs rises on trained weights.
 
     Phantom nodules, 64 slices to learn from.
     """
