@@ -1,7 +1,8 @@
 """Measure CPU utilisation with stragglers (compute speeds 1x to 8x) and no barrier.
 
-Measured: processor seconds of the actors over cores x wall, between the first fit and the last
-event of training. Beside it the time a round of all takes, and the same with the synchronous pace.
+Measured: processor seconds of the actors over cores x wall, between the first local training and
+the last event of training. Beside it the time a round of all takes, and the same with the
+synchronous pace.
 
 python -m benchmarks.barrier [--twins 8] [--rounds 10] [--repeat 3] [--model M1] [--out FILE.json]
 """

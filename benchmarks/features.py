@@ -1,6 +1,6 @@
 """Measure the speed-up from the feature cache when only the head is trained.
 
-Each twin fits its head to its images and is scored on the common test images, as a twin of a run
+Each twin trains its head on its images and is scored on the common test images, as a twin of a run
 would do it, all twins in this one process. Both ways take turns, and must end with equal models.
 The images are noise: time is measured, nothing is learnt.
 
@@ -65,7 +65,7 @@ def tasks(
 def timed_round(
     crew: list[ClassificationTask], vectors: list[Vector], round: int
 ) -> tuple[float, list[Vector], list[Any]]:
-    """Fit and score every twin; return seconds, the models, their scores."""
+    """Train and score every twin; return seconds, the models, their scores."""
     started, ends, scores = time.perf_counter(), [], []
     for task, vector in zip(crew, vectors, strict=True):
         ends.append(task.train_locally(vector, round, CurrentData(), None).vector)

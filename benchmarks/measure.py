@@ -30,8 +30,8 @@ class Measured:
         round_s: every round after the first and, of p2pftl, before the last, wall seconds
         first_sign_s, first_round_s, total_s: since the command started (NaN of the loop)
         memory_gb: 0 if it was not sampled
-        cpu_share: processor use of the whole process tree over the cores, from the first fit to the
-            last event of training
+        cpu_share: processor use of the whole process tree over the cores, from the first local
+            training to the last event of training
         actors_share: that of the actors alone
     """
 
@@ -45,7 +45,7 @@ class Measured:
     train_s: float
     bytes_sent: int = 0
     bytes_ideal: int = 0
-    frames: int = 0
+    messages: int = 0
     digest: str = ""
 
 
@@ -118,9 +118,9 @@ def _told(
     window = (seen.appeared + start, seen.appeared + stop)
     width = cores * (stop - start)
     plan = next(event for _, event in events if isinstance(event, RunPlanned))
-    frames = sum(isinstance(event, MessageSent) for _, event in events)
+    messages = sum(isinstance(event, MessageSent) for _, event in events)
     return Measured(
-        # after the last fit nobody fits on
+        # after the last local training nobody trains on
         round_s=[b - a for a, b in pairwise(rounds[:-1])] or [b - a for a, b in pairwise(rounds)],
         first_sign_s=seen.spoke - seen.started,
         first_round_s=seen.appeared - seen.started + rounds[0],
@@ -130,8 +130,8 @@ def _told(
         actors_share=seen.cpu(*window, _is_actor) / width,
         train_s=stop - start,
         bytes_sent=summary["bytes_sent"],
-        bytes_ideal=4 * plan.facts["model"]["shared"] * frames,
-        frames=frames,
+        bytes_ideal=4 * plan.facts["model"]["shared"] * messages,
+        messages=messages,
         digest=summary["digest"],
     )
 

@@ -142,7 +142,9 @@ def discs(n: int, side: int, seed: int) -> Cohort:
 
 
 def accuracy(backbone: Backbone, seeds: int, epochs: int) -> list[dict[str, Any]]:
-    """One row per seed: accuracy in percent and AUROC after the same fit in either precision."""
+    """One row per seed: accuracy in percent and AUROC after the same local training in either
+    precision.
+    """
     rows = []
     for seed in range(seeds):
         train, test = discs(256, 32, 2 * seed), discs(1000, 32, 2 * seed + 1)

@@ -37,7 +37,7 @@ MEMBERS = 4
 
 
 def measure_sum(seed: int, parameters: int) -> dict[str, float]:
-    """Mask and unmask one sum of MEMBERS random models."""
+    """Add and remove the pads of one sum of MEMBERS random models."""
     draw, names = np.random.default_rng(seed), [f"ct-{k}" for k in range(MEMBERS)]
     keys, weight = KeyStore.generate(names), 1 / (MEMBERS + 1)
     models = draw.standard_normal((MEMBERS, parameters), np.float32)
@@ -45,7 +45,7 @@ def measure_sum(seed: int, parameters: int) -> dict[str, float]:
     view = View("receiver", 0, ((0, parameters),), members)
     started = time.process_time()
     sent = [pad_values(x, view, keys.get_keys(n)) for n, x in zip(names, models, strict=True)]
-    masked_at = time.process_time()
+    padded_at = time.process_time()
     total = sum(sent[1:], sent[0])
     decoded = decode_sum(total)
     ended = time.process_time()
@@ -54,9 +54,9 @@ def measure_sum(seed: int, parameters: int) -> dict[str, float]:
     return {
         "words that differ from the fixed-point sum": np.count_nonzero(total != plain),
         "largest distance from the float64 sum": np.abs(decoded - exact).max(),
-        "ms to mask a model for one receiver": 1000 * (masked_at - started) / MEMBERS,
-        "ms to unmask a sum": 1000 * (ended - masked_at),
-        "correlation of masked and plain values": max(
+        "ms to pad a model for one receiver": 1000 * (padded_at - started) / MEMBERS,
+        "ms to remove the pads of a sum": 1000 * (ended - padded_at),
+        "correlation of padded and plain values": max(
             abs(np.corrcoef(words[:-1].view(np.int64), model)[0, 1])
             for words, model in zip(sent, models, strict=True)
         ),
@@ -64,7 +64,7 @@ def measure_sum(seed: int, parameters: int) -> dict[str, float]:
 
 
 def measure_round(seed: int, parameters: int) -> dict[str, float]:
-    """Run one round of MEMBERS + 1 twins that do not train, with and without masks."""
+    """Run one round of MEMBERS + 1 twins that do not train, with and without pads."""
     layout = ParameterLayout(("weight",), ((parameters,),), ("weight",), (0,))
     run = toy(Complete(twins=MEMBERS + 1).build(seed), rounds=1, seed=seed)
     run = replace(run, task=partial(Pull, layout=layout))
@@ -78,11 +78,11 @@ def measure_round(seed: int, parameters: int) -> dict[str, float]:
             )
         sent = sum(event.bytes for event in outcome.of(MessageSent))
         results.append((time.process_time() - started, sent, np.array([*outcome.vectors.values()])))
-    (plain_time, plain_bytes, plain), (masked_time, masked_bytes, masked) = results
+    (plain_time, plain_bytes, plain), (padded_time, padded_bytes, padded) = results
     return {
-        "ms that masks add to a twin's round": 1000 * (masked_time - plain_time) / (MEMBERS + 1),
-        "bytes of a round, times those without masks": masked_bytes / plain_bytes,
-        "largest distance from the model without masks": np.abs(masked - plain).max(),
+        "ms that pads add to a twin's round": 1000 * (padded_time - plain_time) / (MEMBERS + 1),
+        "bytes of a round, times those without pads": padded_bytes / plain_bytes,
+        "largest distance from the model without pads": np.abs(padded - plain).max(),
     }
 
 
@@ -90,13 +90,13 @@ def list_audit_rows(seeds: Sequence[int], rounds: int) -> Iterator[str]:
     """Yield the table of docs/secure-aggregation.md: each shipped topology, with the range over the
     seeds.
     """
-    yield "| topology | least degree | exposed without masks | with masks | first in round |"
+    yield "| topology | least degree | exposed without pads | with pads | first in round |"
     yield "|---|---|---|---|---|"
     for file in sorted((ROOT / "topologies").glob("*.yaml")):
         topologies = [read_topology(file, seed)[0] for seed in seeds]
         degrees = [min(len(one.in_neighbours(name)) for name in one.names) for one in topologies]
-        plain, masked = zip(*(audit_topology(one, rounds) for one in topologies), strict=True)
-        possible = [audit for audit in masked if not audit["without_sum"]]
+        plain, padded = zip(*(audit_topology(one, rounds) for one in topologies), strict=True)
+        possible = [audit for audit in padded if not audit["without_sum"]]
         most = [
             _format_range([max(map(len, audit["exposed"].values()), default=0) for audit in audits])
             for audits in (plain, possible)

@@ -51,7 +51,7 @@ def make_volumes(count: int, generator: np.random.Generator) -> VolumeCohort:
 
 
 def build_twin(volumes: VolumeCohort, steps: int) -> Callable[[int], None]:
-    """Return a function that fits a twin in a round."""
+    """Return a function that trains a twin in a round."""
     setup = TwinSetup(
         name="ct-01",
         data=DataShape(STRUCTURES, 0, ModelSpec()),

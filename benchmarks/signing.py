@@ -1,9 +1,9 @@
 """Measure signing and encryption as a share of the CPU time of whole rounds.
 
-All twins run in this process. The calls that sign, verify, seal and open are timed within the run,
-so both sides of the share feel the same load of the machine. The receiver's hash of the payload is
-timed apart: messages between processes need it without signature and seal, too, and only twins in
-one process are spared it.
+All twins run in this process. The calls that sign, verify, encrypt and decrypt are timed within the
+run, so both sides of the share feel the same load of the machine. The receiver's hash of the
+payload is timed apart: messages between processes need it without signature and encryption, too,
+and only twins in one process are spared it.
 
 python -m benchmarks.signing [--seeds 5] [--rounds 6] [--out FILE.json]
 """
@@ -51,15 +51,15 @@ TIMED = (
     ("signing", MessageSigner, "sign_head"),
     ("signing", MessageSigner, "verify"),
     ("signing", MessageSigner, "verify_witnesses"),
-    ("sealing", MessageCipher, "encrypt"),
-    ("sealing", MessageCipher, "open"),
+    ("encryption", MessageCipher, "encrypt"),
+    ("encryption", MessageCipher, "open"),
 )
 
 
 @contextmanager
 def time_calls() -> Iterator[dict[str, float]]:
-    """Yield the processor seconds of signing, sealing and hashing, which grow within the block."""
-    seconds = {"signing": 0.0, "sealing": 0.0, "hashing": 0.0}
+    """Yield the CPU seconds of signing, encryption and hashing, which grow within the block."""
+    seconds = {"signing": 0.0, "encryption": 0.0, "hashing": 0.0}
 
     def wrap(part: str, method: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any) -> Any:
@@ -103,7 +103,7 @@ def measure_run(work: Workload, topology: str, seed: int, folder: Path) -> dict[
     return {
         "message_mb": 4e-6 * plan.layout.size,
         "round_ms": 1e3 * rest / work.rounds / work.twins,
-        "both_share": (seconds["signing"] + seconds["sealing"]) / rest,
+        "both_share": (seconds["signing"] + seconds["encryption"]) / rest,
         **{f"{part}_share": spent / rest for part, spent in seconds.items()},
         **{f"{part}_ms": 1e3 * spent / counts[MessageSent] for part, spent in seconds.items()},
     }
@@ -114,17 +114,17 @@ def describe_cost(figures: dict[str, list[float]]) -> str:
     mean, both = {key: fmean(values) for key, values in figures.items()}, figures["both_share"]
     parts = (
         f"{part} {mean[f'{part}_share']:.2%} ({mean[f'{part}_ms']:.2f} ms a message)"
-        for part in ("signing", "sealing", "hashing")
+        for part in ("signing", "encryption", "hashing")
     )
     return (
         f"{mean['message_mb']:.2f} MB, {mean['round_ms']:.0f} ms a twin and round; signing and"
-        f" sealing {mean['both_share']:.2%} ({min(both):.2%} to {max(both):.2%}); "
+        f" encryption {mean['both_share']:.2%} ({min(both):.2%} to {max(both):.2%}); "
     ) + ", ".join(parts)
 
 
 def main() -> None:
     """Print one line for each case and, if asked, write JSON."""
-    options = argparse.ArgumentParser(description="What do signing and sealing cost?")
+    options = argparse.ArgumentParser(description="What do signing and encryption cost?")
     options.add_argument("--seeds", type=int, default=5)
     options.add_argument("--rounds", type=int, default=Workload.rounds)
     options.add_argument("--out", type=Path)

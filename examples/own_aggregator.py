@@ -14,7 +14,7 @@ from p2pftl.protocol.interfaces import Aggregator, SharedModel, WeightedUpdate
 class CentredClipping(Aggregator):
     """Mean of models that count only up to `radius` from the last merge (Karimireddy 2021)."""
 
-    radius: Annotated[float, Gt(0)] = 5.0  # Euclidean norm, above that of an honest fit's step
+    radius: Annotated[float, Gt(0)] = 5.0  # Euclidean norm, above that of an honest update
 
     def merge(self, own: SharedModel, updates: Sequence[WeightedUpdate]):
         centre = own.state.get("centre", own.vector).astype(np.float64)

@@ -163,7 +163,7 @@ class Run:
     def curves(self) -> DataFrame:
         """Every score: round (from 1), virtual_time (s), twin, split, metric, value.
 
-        `split` is train (the loss of a fit), validation or test.
+        `split` is train (the loss of local training), validation or test.
         """
         rows = []
         for _, event in record.read_events(self.path / record.EVENTS_FILE):

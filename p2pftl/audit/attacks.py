@@ -81,10 +81,10 @@ def _train_shadows(
         for name, twin in twins.items():
             if inside[name].any():
                 with suppress(TrainingDiverged):  # a twin, too, keeps its model then
-                    training = twin.train_shadow(
+                    result = twin.train_shadow(
                         vectors[name], round, states[name], inside[name], seed
                     )
-                    vectors[name], states[name] = training.vector, training.optimizer_state
+                    vectors[name], states[name] = result.vector, result.optimizer_state
         if exchanges and round < scenario.rounds - scenario.fine_tune:
             shared = layout.ranges(scenario.transfer.plan(round, layout).shared)
             mean = np.mean([gather_ranges(vector, shared) for vector in vectors.values()], 0)

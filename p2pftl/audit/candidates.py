@@ -87,7 +87,7 @@ class Candidates:
         """Train for one round as the twin did, but on the patients `inside`.
 
         Args:
-            vector: parameters that the fit starts with
+            vector: parameters that training starts with
             round: number of the round
             state: optimizer state after the last round
             inside: whether a patient is trained on, [patients]

@@ -13,7 +13,7 @@ from p2pftl.learning.transfer import Phase, TrainingPlan
 
 
 def samples_seen(recipe: Recipe, plan: TrainingPlan, n: int) -> int:
-    """Return how many images a fit on `n` images sees, repeats counted.
+    """Return how many images local training on `n` images sees, repeats counted.
 
     Virtual compute time is proportional to it.
     """

@@ -29,11 +29,11 @@ Rows = npt.NDArray[np.int64] | slice
 Images = npt.NDArray[np.float32]
 
 FEATURE_BATCH_SIZE = 16
-"""Images per batch of the frozen layers in a fit; the last batch is padded with black images."""
+"""Images per batch of the frozen layers in training; the last one is padded with black images."""
 
 
 def choose_feature_batch(dimensions: int) -> int:
-    """Return the batch size of the frozen layers in a fit, for images (2) or volumes (3)."""
+    """Return the batch size of the frozen layers in training, for images (2) or volumes (3)."""
     return FEATURE_BATCH_SIZE if dimensions == 2 else 1
 
 
@@ -91,7 +91,7 @@ class CachedFeatures:
     def row_reader(
         self, request: FeatureRequest, vector: Vector
     ) -> Callable[[npt.NDArray[np.int64]], Tensor]:
-        """Return a function that gives the features of any rows of the cohort, for a fit.
+        """Return a function that gives the features of any rows of the cohort, for local training.
 
         The model must hold `vector`, at least in its frozen layers, and these must be in evaluation
         mode.

@@ -23,9 +23,9 @@ class RoundWorkload:
 
     Attributes:
         shared: names of the parameters that are sent
-        samples: images that the fit sees, repeats counted
-        available_samples: training samples of the current data; 0 if there is no fit. The screen
-            refuses a twin that names more than the data source lists for it.
+        samples: images that training sees, repeats counted
+        available_samples: training samples of the current data; 0 if there is no local training.
+            The update filter refuses a twin that names more than the data source lists for it.
         receive_only: whether the twin only receives updates and sends none
     """
 
@@ -55,7 +55,7 @@ class LocalTrainingResult:
     """Result of one round of local training.
 
     Attributes:
-        vector: all parameters after the fit
+        vector: all parameters after local training
         loss: mean loss over the samples seen
         samples: samples seen, repeats counted
         steps: optimizer steps
@@ -163,20 +163,21 @@ class DistillationLoss(Protocol):
     """Loss for one round of local training that also learns from other models.
 
     Attributes:
-        start: parameters that the fit starts with
+        start: parameters that training starts with
     """
 
     start: Vector
 
     def common_depth(self, frozen: int) -> int:
-        """Return how many of the `frozen` first layer groups are equal in all models of the fit.
+        """Return how many of the `frozen` first layer groups are equal in all models of local
+        training.
 
         Equal means bit for bit, so that their features have to be computed only once.
         """
         ...
 
     def begin_phase(self, phase: Phase) -> None:
-        """Prepare for the next phase of the fit."""
+        """Prepare for the next phase of local training."""
         ...
 
     def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
@@ -190,9 +191,9 @@ class DistillationLoss(Protocol):
         ...
 
     def final_vector(self, vector: Vector) -> Vector:
-        """Return the twin's model after a fit that ended with `vector`."""
+        """Return the twin's model after local training that ended with `vector`."""
         ...
 
     def close(self) -> None:
-        """Restore the networks to their state before the fit."""
+        """Restore the networks to their state before local training."""
         ...

@@ -50,11 +50,11 @@ def fit_model(
     features: CachedFeatures | None = None,
     distillation: DistillationLoss | None = None,
 ) -> TrainingResult:
-    """Fit a classifier from `start` to `cohort`, see `train_network`.
+    """Train a classifier from `start` to `cohort`, see `train_network`.
 
     Args:
         model: network to compute with; its parameters are overwritten
-        start: parameters that the fit starts with
+        start: parameters that training starts with
         cohort: training images and labels
         recipe: optimizer, batches and augmentation
         plan: which parameters are trained, phase by phase

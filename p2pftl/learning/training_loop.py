@@ -34,8 +34,7 @@ if TYPE_CHECKING:
 
 RowIndices = npt.NDArray[np.int64]
 TrainingKey = tuple[int, str, int]
-"""Seed of the run, name of the twin and number of the round: what the random numbers of a fit
-depend on."""
+"""Seed, twin name and round: the key of all random numbers in local training."""
 
 
 class FlatNetwork(FlatParameters, Protocol):
@@ -66,7 +65,7 @@ class Objective(Protocol):
         ...
 
     def begin_phase(self, phase: Phase, frozen: int) -> None:
-        """Prepare for a phase of the fit.
+        """Prepare for a phase of local training.
 
         Args:
             phase: what is trained
@@ -75,7 +74,7 @@ class Objective(Protocol):
         return
 
     def begin_epoch(self, epoch: int) -> None:
-        """Prepare for a pass over the data; `epoch` counts from the start of the fit."""
+        """Prepare for a pass over the data; `epoch` counts from the start of local training."""
         return
 
     def make_batch(self, rows: RowIndices, step: int) -> Batch:
@@ -83,7 +82,7 @@ class Objective(Protocol):
 
         Args:
             rows: the training samples in it
-            step: number of the step in this fit, for random numbers
+            step: number of the step in local training, for random numbers
         """
         ...
 
@@ -105,7 +104,7 @@ class TrainingResult:
     """Result of the training loop.
 
     Attributes:
-        vector: the whole model after the fit
+        vector: the whole model after local training
         loss: mean task loss over the samples as they were seen
         samples: samples seen, repeats counted
         steps: optimizer steps
@@ -132,14 +131,14 @@ def train_network(
     optimizer_state: FlatOptimizerState | None = None,
     distillation: DistillationLoss | None = None,
 ) -> TrainingResult:
-    """Fit `network` from `start` to the data of `objective`.
+    """Train `network` from `start` to the data of `objective`.
 
     The same arguments give the same bytes, and torch's own random state does not change. Parameters
     that no phase trains are returned bit-identical.
 
     Args:
         network: network to compute with; its parameters are overwritten
-        start: parameters that the fit starts with
+        start: parameters that training starts with
         objective: batches and loss of the task
         recipe: optimizer and batches
         plan: which parameters are trained, phase by phase
@@ -265,7 +264,7 @@ class BatchOrder:
 
 @dataclass
 class _Training:
-    """What all phases of one fit have in common, and its running totals.
+    """What all phases of local training have in common, and its running totals.
 
     Attributes:
         network: network to compute with
@@ -273,7 +272,7 @@ class _Training:
         recipe: optimizer and batches
         transfer: transfer policy
         key: seed, twin and round
-        anchor: trained parameters by name, as they were when the fit began
+        anchor: trained parameters by name, as they were when training began
         distillation: loss for learning from other models
         loss: sum of the losses of all samples seen
         samples: samples seen, repeats counted

@@ -48,7 +48,7 @@ class TrainingPlan:
     """Parameters that one twin trains and shares in one round.
 
     Attributes:
-        phases: parts of the fit, in order
+        phases: parts of local training, in order
         shared: names of the parameters that are sent afterwards
     """
 
@@ -84,7 +84,7 @@ class Transfer(Protocol):
         Args:
             task_loss: loss of the task
             params: trained parameters by name
-            start: their values before the fit
+            start: their values before local training
         """
         return task_loss
 
@@ -270,7 +270,7 @@ class FixBN(Transfer):
 class FedProx(Transfer):
     """Train and share all parameters, with mu/2 ||y - x||^2 added to the loss.
 
-    x is the model at the start of the fit (Li et al. 2020, eq. 2).
+    x is the model at the start of local training (Li et al. 2020, eq. 2).
 
     Attributes:
         mu: weight of the added term; with 0 the result equals that of `full` bit for bit

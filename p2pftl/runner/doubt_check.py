@@ -16,9 +16,9 @@ from p2pftl.world.topology import CLOUD
 class DoubtCheck:
     """Event sink that finds unscripted suspects, and attacks that the aggregator let through.
 
-    A suspect that the scenario did not script is either an attacker, whose other lies may have
+    A suspect that the scenario did not script is either an attacker, whose other attacks may have
     passed, or an honest twin whose data were left out. Of scripted attackers the run knows every
-    lie, also those that no twin can see.
+    attack, also those that no twin can see.
 
     Args:
         attacks: the scripted attacks
@@ -41,7 +41,7 @@ class DoubtCheck:
         self._attacks, self._attackers = attacks, list_attackers(attacks)
         self._aggregator, self._cloud_rule, self._suspicion = aggregator, cloud_rule, suspicion
         self._attack_rounds: set[tuple[str, int]] = set()
-        self._heard_rounds: dict[tuple[str, str], int] = {}  # by receiver and attacker
+        self._received_rounds: dict[tuple[str, str], int] = {}  # by receiver and attacker
         self._filtered: Counter[str] = Counter()  # by receiver, since its last merge
         self._merged_attacks: Counter[str] = Counter()  # by attacker
         self._receivers: set[str] = set()
@@ -53,7 +53,7 @@ class DoubtCheck:
             if any(event.twin in item.twins and item.is_active(event.t) for item in self._attacks):
                 self._attack_rounds.add((event.twin, event.round))
         elif isinstance(event, events.MessageReceived) and event.sender in self._attackers:
-            self._heard_rounds[event.twin, event.sender] = event.round
+            self._received_rounds[event.twin, event.sender] = event.round
         elif isinstance(event, events.UpdateRefused):
             self._filtered[event.twin] += 1
         elif isinstance(event, events.Merged) and event.twin not in self._attackers:
@@ -66,30 +66,31 @@ class DoubtCheck:
         self, receiver: str, weights: Mapping[str, float], rule: object, neighbours: int
     ) -> None:
         filtered = self._filtered.pop(receiver, 0)
-        lying = [
+        malicious = [
             name
             for name in weights
-            if (name, self._heard_rounds.get((receiver, name))) in self._attack_rounds
+            if (name, self._received_rounds.get((receiver, name))) in self._attack_rounds
         ]
         if self._distils and receiver != CLOUD:
             rule, weights = None, dict.fromkeys(weights, 1.0)
-        if isinstance(rule, RobustAggregator) and len(lying) <= rule.discount_attackers(
+        if isinstance(rule, RobustAggregator) and len(malicious) <= rule.discount_attackers(
             filtered
         ).count_tolerated_attackers(neighbours):
             return
-        if merged := [name for name in lying if weights[name] > 0]:
+        if merged := [name for name in malicious if weights[name] > 0]:
             self._merged_attacks.update(merged)
             self._receivers.add(receiver)
 
     @property
     def reasons(self) -> list[str]:
-        """One line for each unscripted suspect, and one if scripted lies were merged."""
+        """One line for each unscripted suspect, and one if malicious updates were merged."""
         suspects = sorted(self._suspicion.suspects - self._attackers)
         reasons = [self._suspicion.describe_suspect(name) for name in suspects]
-        if lies := self._merged_attacks:
+        if attacks := self._merged_attacks:
             reasons.append(
                 f"{abbreviate_names(self._receivers)} merged"
-                f" {format_count(lies.total(), 'lie')} of {abbreviate_names(set(lies))}, more than"
-                " the rule is known to stand (docs/robust.md)"
+                f" {format_count(attacks.total(), 'malicious update')} of"
+                f" {abbreviate_names(set(attacks))}, more than"
+                " the rule is known to tolerate (docs/robust.md)"
             )
         return reasons

@@ -94,8 +94,8 @@ class DivergedRounds:
     """Event sink that collects diverged local training, which makes a run degraded."""
 
     def __init__(self) -> None:
-        self.fits: list[str] = []
+        self.reasons: list[str] = []
 
     def __call__(self, event: Event) -> None:
         if isinstance(event, TrainingRejected):
-            self.fits.append(f"a fit of {event.twin} diverged and was thrown away")
+            self.reasons.append(f"local training of {event.twin} diverged and was discarded")

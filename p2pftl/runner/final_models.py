@@ -58,8 +58,8 @@ def save_final_models(
         folder: folder of the files
         cards: twin -> what its files say of themselves, from `describe_models`
         constants: what all files hold besides, from `find_pretrained_constants`
-        run_digest: digest of the run; None before its end, when twins may be busy with a fit and
-            are not asked for their answers
+        run_digest: digest of the run; None before its end, when twins may be busy with a local
+            training and are not asked for their answers
 
     Returns:
         The consensus distance (1/n) sum_i |x_i - mean|^2 of the shared parameters, not counting

@@ -127,7 +127,7 @@ def _name_torchvision_call(plan: Plan) -> dict[str, Any] | None:
 
 
 def _list_caveats(plan: Plan) -> list[str]:
-    """Return in what the file alone answers otherwise than its twin did, and who lied to it."""
+    """Return in what the file alone answers otherwise than its twin did, and who attacked it."""
     scenario = plan.scenario
     caveats = {
         "the twin answered with a mixture of heads; this is its own head alone": isinstance(

@@ -306,7 +306,7 @@ class _ScenarioRun:
                     )
 
     def _run_passes(self, plan: Plan) -> tuple[PassOutcome, PassOutcome | None]:
-        """Run the plan, then the same twins without any exchange if the scenario asks for it.
+        """Run the plan, then the local-only baseline if the scenario asks for it.
 
         Returns:
             The results of both passes; the second is None if it did not run to its end.
@@ -344,7 +344,7 @@ class _ScenarioRun:
             outcome.notes.append(str(error))
         if not (self.scenario.local_baseline and outcome.ran_to_end):
             return outcome, None
-        self.view.show_status("the same twins once more, without any exchange")
+        self.view.show_status("running the local-only baseline")
         second = replace(
             first,
             plan=plan.without_exchange(),
@@ -355,7 +355,7 @@ class _ScenarioRun:
         if local_baseline.ran_to_end:
             return outcome, local_baseline
         outcome.error = local_baseline.error
-        outcome.notes.append("the same twins without any exchange have not come to an end")
+        outcome.notes.append("the local-only baseline did not finish")
         return outcome, None
 
 
@@ -369,7 +369,7 @@ def _create_metric_sinks(executor_name: str) -> list[EventSink]:
 
 
 class _BaselineProgress:
-    """Shows the progress of the pass without exchange in one line."""
+    """Shows the progress of the local-only baseline in one line."""
 
     def __init__(self, view: RunDisplay, rounds: int) -> None:
         self.view, self.rounds, self.done, self.twins = view, rounds, 0, 1
@@ -380,7 +380,7 @@ class _BaselineProgress:
         elif isinstance(event, RoundDone):
             self.done += 1
             self.view.show_status(
-                f"without exchange: round {self.done // self.twins} of {self.rounds}"
+                f"local-only baseline: round {self.done // self.twins} of {self.rounds}"
             )
 
 
@@ -468,13 +468,15 @@ def _format_closing_lines(
     for metric in summary.read_metrics(document).leading_on_all_tests:
         value, margin = document["mean"].get(metric.key), margins.get(metric.key)
         if value is not None:
-            against = f" ({margin:+.3f} against no exchange)" if margin is not None else ""
+            against = (
+                f" ({margin:+.3f} against the local-only baseline)" if margin is not None else ""
+            )
             yield f"mean {kind} {metric.title}{whose} {value:.3f}{against}"
     yield from _describe_recoveries(page.parent, outcome)
     if "privacy" in document:
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
     if "secure_aggregation" in document:
-        yield f"masks {outcome.summary.last_state.secure_sums.describe()}"
+        yield f"secure aggregation: {outcome.summary.last_state.secure_sums.describe()}"
     yield f"digest {outcome.digest}"
     yield f"report {page}"
     if outcome.status != "done":
@@ -528,12 +530,8 @@ def show_plan(scenario: Scenario) -> int:
         federation = replace(federation, source_facts=source.facts())
     plan = add_network(federation)
     packing = plan.pack_processes(count_usable_cores()).reason
-    screen = (
-        "models are screened"
-        if scenario.update_filter and not scenario.secure_aggregation
-        else "no screen"
-    )
-    security = f"{scenario.security.describe()}; {screen}"
+    filters = scenario.update_filter and not scenario.secure_aggregation
+    security = f"{scenario.security.describe()}; update filter {'on' if filters else 'off'}"
     print_plan(create_planned_event(plan), packing=packing, security=security)
     return DONE
 
@@ -581,7 +579,7 @@ def show_topology(
 
 
 def replay_run(path: Path, speed: float | None) -> int:
-    """Show a recorded run on the same screen again."""
+    """Replay a recorded run in the terminal."""
     replay_events(path, speed)
     return DONE
 

@@ -288,7 +288,7 @@ class _RunFlaws:
         """Return one line for each flaw so far."""
         losses = self.conductor.degraded if self.conductor else ()
         doubts = [*self._doubts.reasons, *self._skips.reasons]
-        return [*losses, *self._diverged.fits, *self._exchange.reasons, *doubts]
+        return [*losses, *self._diverged.reasons, *self._exchange.reasons, *doubts]
 
     def make_last_event(self) -> RunFinished:
         """Return the last event of a run that has come to its end now."""

@@ -28,7 +28,7 @@ from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.scenario.source_task import MEAN_MODEL, SourceTask
 from p2pftl.tasks.interfaces import DataShape
 
-PHANTOM_PREFIX = "phantom:"  # file names of samples that are drawn, not read
+SYNTHETIC_PREFIX = "phantom:"  # file names of samples that are drawn, not read
 
 
 @dataclass(frozen=True)
@@ -312,7 +312,7 @@ def _load_source_model(
 def _collect_study_keys(
     federation: Federation, *, only_test: bool = False, but_test: bool = False
 ) -> set[tuple[object, ...]]:
-    """Return a key for each study: its place in a file, or for phantoms seed and patient.
+    """Return a key for each study: its place in a file, or for synthetic CT seed and patient.
 
     Args:
         federation: the federation
@@ -328,6 +328,6 @@ def _collect_study_keys(
         samples.update(sample for shard in shards for sample in (*shard.train, *shard.validation))
     seed = federation.scenario.seed
     return {
-        (seed, sample.patient) if sample.file.startswith(PHANTOM_PREFIX) else sample.location
+        (seed, sample.patient) if sample.file.startswith(SYNTHETIC_PREFIX) else sample.location
         for sample in samples
     }

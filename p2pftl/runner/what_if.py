@@ -1,7 +1,7 @@
 """Score a twin's final model on its slices, rescanned with another protocol.
 
-This is possible only for phantoms, whose true anatomy is known: an image that was acquired already
-cannot get more dose, detail or slices.
+This is possible only for synthetic CT, whose true anatomy is known: an image that was acquired
+already cannot get more dose, detail or slices.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ def score_rescanned_slices(run: Path, name: str, now: Scanner, then: Scanner) ->
         then: scanner with the other protocol
 
     Raises:
-        ScenarioError: E118, if there are no phantoms, no validation slices or no saved model; and
-            the errors of a scenario that cannot be loaded
+        ScenarioError: E118, if there are no synthetic CT, no validation slices or no saved model;
+            and the errors of a scenario that cannot be loaded
         CheckpointError: E502, if the saved model does not fit the scenario
     """
     from p2pftl.scenario.load import load_scenario
@@ -67,7 +67,7 @@ def score_rescanned_slices(run: Path, name: str, now: Scanner, then: Scanner) ->
         raise ScenarioError(
             codes.OUT_OF_RANGE,
             f"{get_policy_name(source)} images were acquired already",
-            fix="only phantoms can be scanned again",
+            fix="only synthetic CT can be scanned again",
         )
     if not file.is_file():
         raise ScenarioError(
@@ -96,7 +96,7 @@ def score_rescanned_slices(run: Path, name: str, now: Scanner, then: Scanner) ->
 
 
 def _load_validation_samples(plan: Plan, name: str) -> tuple[Sample, ...]:
-    """Return the validation samples of a twin; phantoms missing in the cache are drawn."""
+    """Return the validation samples of a twin; synthetic slices missing in the cache are drawn."""
     if name not in plan.shards or not plan.shards[name].validation:
         raise ScenarioError(
             codes.OUT_OF_RANGE,

@@ -1,6 +1,6 @@
 """Limit how many processes of a machine compute at the same time.
 
-Processes that compute one after the other do not share the CPU caches: eight actors that fit at
+Processes that compute one after the other do not share the CPU caches: eight actors that train at
 once on two cores take a fifth longer than eight that take turns. A slot is a lock on a file, which
 the operating system releases when the process that holds it dies.
 """

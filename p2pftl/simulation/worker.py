@@ -47,17 +47,19 @@ AdvanceOrder = tuple[str, float]
 class Worker:
     """Runs participants in one process and saves their states.
 
-    A step ends when a fit begins, before the fit is computed: its end in virtual time is known
-    already, so that other participants can advance meanwhile. The next step computes it.
+    A step ends when local training begins, before it is computed: its end in virtual
+    time is known already, so that other participants can advance meanwhile. The next step computes
+    it.
 
     A state is saved after a round, as often as the checkpoint store says, and at the end.
 
     Args:
         build_participant: builds a participant by name
         store: where the states are saved
-        short_training_time: if the last fits of all members took less than this together, in
-            seconds, and the pace is synchronous, a fit is computed in the step that begins it. This
-            takes one call per round instead of two, but reports the previous round later.
+        short_training_time: if the last local trainings of all members took less than this
+            together, in seconds, and the pace is synchronous, local training is computed in the
+            step that begins it. This takes one call per round instead of two, but reports the
+            previous round later.
 
     Attributes:
         members: participants by name
@@ -76,7 +78,7 @@ class Worker:
         self._unsaved: dict[str, int] = {}
         # fits that are not computed yet: virtual time of their end, by participant
         self._started_trainings: dict[str, float] = {}
-        self._training_times: dict[str, float] = {}  # seconds that the last fit of each member took
+        self._training_times: dict[str, float] = {}  # seconds of the last one, by participant
 
     def add_private_keys(self, private: Mapping[str, PrivateKeys]) -> None:
         """Give the builder the keys of the participants that it is to build here."""
@@ -140,7 +142,9 @@ class Worker:
         return step
 
     def advance(self, name: str, until: float) -> StepResult:
-        """Advance `name` up to the virtual time `until`, or to the beginning of its next fit."""
+        """Advance `name` up to the virtual time `until`, or to the beginning of its next local
+        training.
+        """
         if self._started_trainings.get(name, math.inf) < until:
             self.train_locally(name)
         step = self._advance(name, until)
@@ -159,7 +163,7 @@ class Worker:
         return step
 
     def _note_started_training(self, name: str) -> Twin | None:
-        """Note when the fit that twin `name` has started ends; return None if there is no fit."""
+        """Note when the local training of twin `name` ends; return None if none has started."""
         member = self.members[name]
         if not isinstance(member, Twin) or not member.started_training:
             return None
@@ -168,7 +172,7 @@ class Worker:
 
     @property
     def next_started_training(self) -> str:
-        """Participant whose fit is to be computed next: the one that ends first; "" if none."""
+        """Participant to train next: the one whose training ends first; "" if none."""
         return min(
             self._started_trainings,
             key=lambda name: (self._started_trainings[name], name),
@@ -185,7 +189,7 @@ class Worker:
         return step
 
     def train_locally(self, name: str) -> None:
-        """Compute the fit that `name` has begun."""
+        """Compute the local training that `name` has begun."""
         twin = self.members[name]
         assert isinstance(twin, Twin)
         del self._started_trainings[name]

@@ -103,7 +103,7 @@ class LocalTask:
         """Train on the current data by DP-SGD.
 
         Args:
-            vector: parameters that the fit starts with
+            vector: parameters that training starts with
             round: number of the round
             data: the twin's current data, with the rows that `mechanism` names
             optimizer_state: optimizer state after the last round
@@ -132,7 +132,7 @@ class LocalTask:
 
     @abstractmethod
     def make_objective(self, cohort: Any, recipe: Recipe, key: TrainingKey) -> Objective:
-        """Return the batches and the loss of one fit.
+        """Return the batches and the loss of local training.
 
         Args:
             cohort: training data
@@ -141,16 +141,16 @@ class LocalTask:
         """
         ...
 
-    def summarise_training(self, training: TrainingResult) -> LocalTrainingResult:
-        """Return what a twin needs of the result of a fit."""
-        trained_fraction = count_elements(self.layout.ranges(training.trained)) / self.layout.size
+    def summarise_training(self, result: TrainingResult) -> LocalTrainingResult:
+        """Return what a twin needs of the result of local training."""
+        trained_fraction = count_elements(self.layout.ranges(result.trained)) / self.layout.size
         return LocalTrainingResult(
-            training.vector,
-            training.loss,
-            training.samples,
-            training.steps,
+            result.vector,
+            result.loss,
+            result.samples,
+            result.steps,
             trained_fraction,
-            training.optimizer_state,
+            result.optimizer_state,
         )
 
     def training_plan(self, round: int, data: CurrentData) -> TrainingPlan:

@@ -258,7 +258,7 @@ def move_tensors(value: Any, device: torch.device) -> Any:
 
 @dataclass
 class NetworkObjective(Objective):
-    """Batches and loss of a task, for one fit.
+    """Batches and loss of a task, for local training.
 
     Attributes:
         network: network of the task

@@ -116,7 +116,7 @@ def test_validate_and_plan_say_what_a_scenario_does_not_protect() -> None:
 
     assert "warning E164 nna stands 1 attacker of 6" in say("validate", "aggregator.attackers=1")
     plan = say("plan", *SMALL, "attacks.0.at=900", "update_filter=false", "security.encrypt=off")
-    assert "messages signed with new keys, not encrypted; no screen" in plan
+    assert "messages signed with new keys, not encrypted; update filter off" in plan
     assert "E119 attack at 900 s may never happen" in plan
 
 

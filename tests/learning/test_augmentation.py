@@ -53,7 +53,7 @@ def test_a_shift_alone_never_mirrors() -> None:
 
 
 def trained(recipe: Recipe, *, round: int, moved: int | None = None) -> Vector:
-    """What a fit makes of the blobs
+    """What a local training makes of the blobs
 
     Args:
         moved: of the blobs as that view shows them

@@ -117,7 +117,7 @@ def test_kept_features_cannot_be_told_from_the_network_s_own_at_any_depth(
     "policy", [Head(), GradualUnfreezing(every=1), FedRep(head_epochs=2)], ids=str
 )
 @pytest.mark.parametrize("name", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
-def test_a_fit_gives_the_same_bytes_with_and_without_what_was_kept(
+def test_local_training_gives_the_same_bytes_with_and_without_what_was_kept(
     models: dict[str, Model], name: str, policy: Transfer
 ) -> None:
     model, start = models[name], models[name].to_vector()

@@ -227,7 +227,7 @@ def test_a_lesson_without_phases_changes_nothing(model: Model, start: Vector) ->
     assert (after.samples, after.steps, after.trained) == (0, 0, ())
 
 
-def test_a_fit_that_diverges_says_so(model: Model, start: Vector) -> None:
+def test_local_training_that_diverges_says_so(model: Model, start: Vector) -> None:
     with pytest.raises(
         TrainingDiverged,
         match=r"E340 ct-01, round 3: .*learning rate 100; lower it, for example to 10",

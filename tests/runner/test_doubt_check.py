@@ -186,7 +186,7 @@ def test_the_default_names_the_attackers_and_the_others_learn(
     assert "<td>screen: weights " in page
 
 
-def test_without_the_screen_all_are_ruined_and_the_run_says_so(tmp_path: Path) -> None:
+def test_without_the_update_filter_all_are_ruined_and_the_run_says_so(tmp_path: Path) -> None:
     summary = run_attack(tmp_path / "run", update_filter=False).summary
     assert summary["mean"]["accuracy"] < 0.35
     assert summary["status"] == "degraded"
@@ -196,7 +196,9 @@ def test_without_the_screen_all_are_ruined_and_the_run_says_so(tmp_path: Path) -
     assert summary["reasons"][0] in again.out
 
 
-def test_the_screen_changes_nothing_for_honest_twins_with_one_class_each(tmp_path: Path) -> None:
+def test_the_update_filter_changes_nothing_for_honest_twins_with_one_class_each(
+    tmp_path: Path,
+) -> None:
     skewed = {"attacks": [], "data": {"images": 480, "split": "one_class"}}
     digests = {
         run_attack(tmp_path / str(update_filter), update_filter=update_filter, **skewed).summary[
@@ -207,7 +209,7 @@ def test_the_screen_changes_nothing_for_honest_twins_with_one_class_each(tmp_pat
     assert len(digests) == 1
 
 
-def test_small_lies_pass_the_screen_and_put_the_result_in_doubt(tmp_path: Path) -> None:
+def test_small_attacks_pass_the_update_filter_and_put_the_result_in_doubt(tmp_path: Path) -> None:
     summary = run_attack(
         tmp_path / "run", attacks=[{"use": "label_flip", "twins": ATTACKERS}]
     ).summary

@@ -90,7 +90,7 @@ def play_with_stop(
                 executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint),
                 scripted,
                 pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
-                pause_every=0.5 * run.terms.evaluate,  # the time of a fit
+                pause_every=0.5 * run.terms.evaluate,  # the time of local training
                 saved=checkpoint.contents if checkpoint else None,
             )
             stopping = EarlyStopping(STOP, run.terms)

@@ -177,7 +177,7 @@ def test_ctrl_c_when_all_twins_are_done_costs_nothing(
     assert stopped.models == short_run.models
 
 
-def test_an_interrupted_pass_without_exchange_is_resumed(
+def test_an_interrupted_pass_of_the_local_baseline_is_resumed(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remove_links = Plan.without_exchange

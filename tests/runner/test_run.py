@@ -106,7 +106,7 @@ def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
     ]
     assert f"report {first.folder / 'report.html'}" in first.out
     assert re.search(
-        r"^mean synthetic test accuracy 0\.\d{3} \([+-]0\.\d{3} against no exchange\)$",
+        r"^mean synthetic test accuracy 0\.\d{3} \([+-]0\.\d{3} against .*baseline\)$",
         first.out,
         re.M,
     )
@@ -478,7 +478,7 @@ def test_real_ct_slices_of_four_vendors_run(real_data: Path, tmp_path: Path) -> 
 # ---------------------------------------------------------------------- less than done
 
 
-def test_a_fit_that_diverges_is_noted_and_the_run_is_not_simply_done(
+def test_local_training_that_diverges_is_noted_and_the_run_is_not_simply_done(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     training = {"lr": 100.0, "steps": 12, "batch": 4}

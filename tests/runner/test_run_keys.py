@@ -78,7 +78,7 @@ def test_a_run_has_new_keys_and_the_same_when_it_is_resumed(tmp_path: Path, give
             load_run_keys(tmp_path / run, folder)
 
 
-def test_messages_are_sealed_by_default_only_on_a_cluster() -> None:
+def test_messages_are_encrypted_by_default_only_on_a_cluster() -> None:
     sections = (SecuritySection(), SecuritySection(encrypt="on"), SecuritySection(encrypt="off"))
     encrypted = [
         [one.is_encrypted(on_cluster=is_on) for is_on in (False, True)] for one in sections

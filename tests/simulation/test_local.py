@@ -76,7 +76,7 @@ def test_answers_carry_no_tensors(tmp_path: Path) -> None:
     executor, run = LocalExecutor(), toy()
     executor.start(run, [run.names], CheckpointStore(tmp_path))
     executor.advance("ct-01", 1.0)
-    executor.wait_for_reports()  # a fit has begun
+    executor.wait_for_reports()  # a local training has begun
     executor.advance("ct-01", 1.0)
     answer, *delivered = executor.wait_for_reports()
     assert isinstance(answer, ParticipantAdvanced)
@@ -92,7 +92,7 @@ def test_messages_to_somebody_gone_are_reported_lost(tmp_path: Path) -> None:
     executor.start(run, [run.names], CheckpointStore(tmp_path))
     executor.kill("ct-02")
     executor.advance("ct-01", 1.0)
-    executor.wait_for_reports()  # a fit has begun
+    executor.wait_for_reports()  # a local training has begun
     executor.advance("ct-01", 1.0)
     assert {
         (report.receiver, report.lost)

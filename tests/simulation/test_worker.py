@@ -24,7 +24,7 @@ from tests.toys import toy
 
 
 @pytest.mark.parametrize("pace", [Synchronous(3.0), Asynchronous()], ids=str)
-def test_a_fit_is_told_of_before_it_is_computed_and_when_that_is_changes_nothing(
+def test_local_training_is_told_of_before_it_is_computed_and_when_that_is_changes_nothing(
     pace: Any, tmp_path: Path
 ) -> None:
     told = []
@@ -51,10 +51,10 @@ def test_a_fit_is_told_of_before_it_is_computed_and_when_that_is_changes_nothing
 
 
 @pytest.mark.parametrize(("members", "told"), [(2, RoundDone), (4, TrainingStarted)])
-def test_a_fit_is_computed_at_once_only_if_those_of_its_whole_crew_are_short(
+def test_local_training_is_computed_at_once_only_if_those_of_its_whole_worker_are_short(
     members: int, told: type[Event], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # a fit takes a second
+    # local training takes a second
     monkeypatch.setattr(
         "p2pftl.simulation.worker.time", SimpleNamespace(monotonic=count().__next__)
     )

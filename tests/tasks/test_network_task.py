@@ -80,7 +80,7 @@ def test_every_process_builds_the_same_network_and_fits_it_alike() -> None:
     assert results[0].tobytes() == results[1].tobytes()
 
 
-def test_models_are_scored_without_dropout_after_a_fit_that_diverged() -> None:
+def test_models_are_scored_without_dropout_after_local_training_that_diverged() -> None:
     task = build()
     start = task.initial_parameters()
     before = task.score(start + 1, "test", CurrentData(), 0)

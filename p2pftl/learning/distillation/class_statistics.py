@@ -60,7 +60,7 @@ def get_class_counts(statistics: Vector, classes: int) -> Vector:
 def fit_linear_discriminant(
     statistics: Vector, classes: int, shrink: float, towards: ShrinkageTarget = "identity"
 ) -> tuple[Vector, Vector]:
-    """Return weight [classes, width] and bias [classes] of the linear discriminant.
+    """Return weight [classes, width] and bias [classes] of the LDA head.
 
     All classes have the same prior probability. Logits are log densities up to a constant: w_c =
     S^-1 m_c, b_c = -m_c^T S^-1 m_c / 2, with m_c the mean of class c and S = (1 - shrink) W +
@@ -124,7 +124,7 @@ def set_head_from_statistics(
     """Return `model` [layout.size] with the classifier of the statistics as its last layer.
 
     The model does not change if the statistics are empty, or give no classifier: those of real
-    images always do, those of a lying twin need not.
+    images always do, those of an attacker need not.
 
     Args:
         model: parameters of the model

@@ -63,14 +63,15 @@ class DistillationPolicy(Protocol):
     """Interface of knowledge distillation between twins (entry point `p2pftl.knowledge`)."""
 
     def relative_cost(self, teachers: int) -> float:
-        """Return the computing time of a fit with `teachers` teachers, relative to one without.
+        """Return the computing time of local training with `teachers` teachers, relative to one
+        without.
 
         A forward pass is a third of a training step, a backward pass two thirds.
         """
         ...
 
     def build_loss(self, student: Student, teachers: Sequence[Teacher]) -> DistillationLoss:
-        """Return the loss of the next fit; call its `close` after the fit.
+        """Return the loss of the next local training; call its `close` after local training.
 
         Args:
             student: the model that learns, and its data
@@ -106,10 +107,11 @@ class ParameterExtension(Protocol):
         ...
 
     def equivalent_samples(self, seen: int, held: int) -> int:
-        """Return the cost of a fit, as a number of images in a fit without this policy.
+        """Return the cost of local training, as a number of images in local training without this
+        policy.
 
         Args:
-            seen: images that the fit sees, repeats counted
+            seen: images that training sees, repeats counted
             held: training images of the twin
         """
         ...

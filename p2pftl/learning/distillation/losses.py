@@ -90,9 +90,9 @@ def train_with_teachers(
     transfer: Transfer,
     optimizer_state: FlatOptimizerState | None = None,
 ) -> TrainingResult:
-    """Fit the student's model, and learn from its teachers as `knowledge` says.
+    """Train the student's model, and learn from its teachers as `knowledge` says.
 
-    The optimizer state is not kept if the fit returns another model than the student's.
+    The optimizer state is not kept if training returns another model than the student's.
 
     Raises:
         TrainingDiverged: E340 if the loss or the returned model is not finite
@@ -109,7 +109,7 @@ def train_with_distillation(
     transfer: Transfer,
     optimizer_state: FlatOptimizerState | None = None,
 ) -> TrainingResult:
-    """Fit the student's model with the given distillation loss, and close the loss."""
+    """Train the student's model with the given distillation loss, and close the loss."""
     try:
         result = train_network(
             student.model,
@@ -162,11 +162,11 @@ class LinearCorrection(NoDistillation):
     """Adds a constant to the gradient: the loss grows by its dot product with the parameters."""
 
     def __init__(self, model: FlatModule, start: Vector, gradient: Vector) -> None:
-        """Prepare the loss for one fit.
+        """Prepare the loss for local training.
 
         Args:
             model: the twin's network
-            start: parameters that the fit starts with
+            start: parameters that training starts with
             gradient: what is added to the gradient, as long as the model
         """
         super().__init__(start)
@@ -204,7 +204,7 @@ class PeerModel:
             student: the twin's model and data
             vector: parameters of the peer
             kl_weights: weight of the KL term in the twin's loss, and in that of the peer
-            keep_peer: whether the peer becomes the twin's model after the fit
+            keep_peer: whether the peer becomes the twin's model after local training
             ce_weights: weight of the task's loss in the twin's loss, and in that of the peer
             train_peer: whether the peer learns too
         """
@@ -286,7 +286,7 @@ class TeacherEnsemble:
         *,
         average_logits: bool,
     ) -> None:
-        """Prepare the loss for one fit.
+        """Prepare the loss for local training.
 
         Args:
             student: the twin's model and data

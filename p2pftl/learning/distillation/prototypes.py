@@ -24,11 +24,11 @@ class PrototypeLoss:
     """
 
     def __init__(self, model: FlatModule, start: Vector, sums: Vector, weight: float) -> None:
-        """Prepare the loss for one fit.
+        """Prepare the loss for local training.
 
         Args:
             model: the twin's network
-            start: parameters that the fit starts with
+            start: parameters that training starts with
             sums: merged result of `sum_class_embeddings`
             weight: weight of the distance beside the loss of the task
         """

@@ -70,7 +70,7 @@ class NoiseSource:
 def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
     """Return the sum, float64, of gradients [units, n], each scaled to a length of at most `clip`.
 
-    One that is not finite counts as 0: if it ended the fit, that would betray its unit.
+    One that is not finite counts as 0: if it ended the local training, that would betray its unit.
     """
     gradients = gradients.double()
     norms = torch.linalg.vector_norm(gradients, dim=1)
@@ -89,7 +89,7 @@ class PrivateTraining:
         transfer: policy that may add a term to the loss
         key: seed, twin and round
         mechanism: units, sampling rate, clip and noise
-        source: random numbers, which no other fit may use
+        source: random numbers, which no other local training may use
     """
 
     network: FlatNetwork
@@ -107,7 +107,7 @@ class PrivateTraining:
     def run(
         self, start: Vector, plan: TrainingPlan, optimizer_state: FlatOptimizerState | None = None
     ) -> TrainingResult:
-        """Fit the network from `start`; the arguments are those of `train_network`.
+        """Train the network from `start`; the arguments are those of `train_network`.
 
         Raises:
             TrainingDiverged: E340 if the parameters are not finite

@@ -91,5 +91,5 @@ def group_rows(samples: Sequence[Sample], unit: PrivacyUnit) -> UnitRows:
 
 
 def count_steps(images: int, recipe: Recipe, plan: TrainingPlan) -> int:
-    """Return the optimizer steps of one fit on `images` images, the same as without privacy."""
+    """Return the optimizer steps of one round on `images` images, the same as without privacy."""
     return sum(1 for phase in plan.phases for _ in iterate_batches(images, recipe, phase))

@@ -4,8 +4,8 @@ One thread runs the participants; others receive orders and messages, send messa
 the driver.
 
 Calls are batched: each brings all orders, messages or news of the last BATCH_DELAY seconds. A
-message counts as delivered as soon as it is in the actor of its receiver, even while that one fits:
-the receiver gets it before its next step, and its event queue puts all events in order.
+message counts as delivered as soon as it is in the actor of its receiver, even while that one
+trains: the receiver gets it before its next step, and its event queue puts all events in order.
 """
 
 from __future__ import annotations
@@ -378,7 +378,7 @@ class WorkerActor:
             return [envelope_id for envelope_id in message_ids if envelope_id in received]
 
     # The next three are called while no participant advances. They do not wait for the worker's
-    # thread, which may be computing a long fit.
+    # thread, which may be computing a long local training.
 
     def save_checkpoint(self, file: Path) -> dict[str, str] | ActorFailure:
         """Write the complete states of all participants in this actor to `file`."""
@@ -425,7 +425,9 @@ class WorkerActor:
     # ------------------------------------------------------------------ the worker's thread
 
     def _run_jobs(self) -> None:
-        """Run one job after the other; while there is none, compute fits that have started."""
+        """Run one job after the other; while there is none, compute local trainings that have
+        started.
+        """
         while True:
             fitting = self._worker.next_started_training if self._worker else ""
             try:

@@ -142,7 +142,7 @@ class ActorRegistry:
         return self.start_actor(names[0], placement, dead.deaths + 1)
 
     def find_answering(self, numbers: Collection[int]) -> set[int]:
-        """Return which actors answer within ANSWER_TIMEOUT, also while they fit."""
+        """Return which actors answer within ANSWER_TIMEOUT, also while they train."""
         refs = {self.actors[number].actor.locate.remote(): number for number in numbers}
         if not refs:
             return set()

@@ -316,7 +316,7 @@ class RayExecutor:
             for ref in done:
                 self._handle_news(ref)
             if not done and time.monotonic() - idle_since > ACTOR_TIMEOUT:
-                self._find_lost_messages(set(self._in_flight))  # unless just a fit takes long
+                self._find_lost_messages(set(self._in_flight))  # unless training just takes long
                 idle_since = time.monotonic()
             if not self._reports:  # otherwise the next orders will follow from these reports
                 self._send_orders()
@@ -562,7 +562,7 @@ class RayExecutor:
 def _translate_death() -> Iterator[None]:
     """Raise CheckpointError E610 if an actor dies while a paused run is saved.
 
-    The run goes on: the conductor hears of the death next, and revives the participants.
+    The run goes on: the conductor learns of the death next, and revives the participants.
     """
     try:
         yield

@@ -26,7 +26,7 @@ MAX_SILENT_CHECKS = 24
 MAX_BUSY_CHECKS = 240
 """Number of checks in a row at which an actor of this machine does not answer, but computes.
 
-A fit may hold Python's lock for a while.
+Local training may hold Python's lock for a while.
 """
 
 

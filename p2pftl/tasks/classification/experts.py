@@ -72,8 +72,8 @@ class ExpertsTask(ExtendedParametersTask[Experts]):
         Raises:
             TrainingDiverged: E340
         """
-        training = self.train_model_only(vector, round, data, optimizer_state)
-        vector = training.vector.copy()
+        result = self.train_model_only(vector, round, data, optimizer_state)
+        vector = result.vector.copy()
         for teacher in teachers:
             self._keep_head(vector, teacher)
         cohort = self.task.cohort("train", data)
@@ -87,7 +87,7 @@ class ExpertsTask(ExtendedParametersTask[Experts]):
             optimizer.step()
         _, stored_gate, _ = self._view_experts(vector)
         stored_gate[: len(gate)] = gate.detach().numpy()
-        return replace(training, vector=vector)
+        return replace(result, vector=vector)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the mixture."""

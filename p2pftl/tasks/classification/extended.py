@@ -77,9 +77,9 @@ class ExtendedParametersTask(Generic[P]):
             TrainingDiverged: E340
         """
         model_vector, policy_vector = self.split_vector(vector)
-        training = self.task.train_locally(model_vector, round, data, optimizer_state)
+        result = self.task.train_locally(model_vector, round, data, optimizer_state)
         return replace(
-            training,
-            vector=np.concatenate((training.vector, policy_vector)),
-            trained_fraction=training.trained_fraction * len(model_vector) / len(vector),
+            result,
+            vector=np.concatenate((result.vector, policy_vector)),
+            trained_fraction=result.trained_fraction * len(model_vector) / len(vector),
         )

@@ -68,11 +68,11 @@ class LdaTask(StatisticsTask[LdaHead]):
         Raises:
             TrainingDiverged: E340
         """
-        training = self.train_model_only(vector, round, data, optimizer_state)
+        result = self.train_model_only(vector, round, data, optimizer_state)
         if data.adapt:
-            return training
+            return result
         cohort = self.task.cohort("train", data)
-        model_vector, merged = self.split_vector(training.vector)
+        model_vector, merged = self.split_vector(result.vector)
         cohorts = [cohort]
         if self.policy.mirror:
             cohorts.append(replace(cohort, pixels=cohort.pixels[..., ::-1]))
@@ -81,4 +81,4 @@ class LdaTask(StatisticsTask[LdaHead]):
         )
         renew = self.policy.renew if merged.any() else 1.0
         merged = ((1 - renew) * merged + renew * statistics).astype(np.float32)
-        return replace(training, vector=np.concatenate((model_vector, merged)))
+        return replace(result, vector=np.concatenate((model_vector, merged)))

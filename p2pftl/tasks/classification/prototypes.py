@@ -47,7 +47,7 @@ class PrototypeTask(ExtendedParametersTask[Prototypes]):
         model_vector, merged_sums = self.split_vector(vector)
         student = task.make_student(model_vector, round, data, task.model)
         prototypes = Teacher(task.name, merged_sums, 1.0, len(student.cohort))
-        training = train_with_distillation(
+        result = train_with_distillation(
             student,
             self.policy.build_loss(student, [prototypes]),
             task.training_plan(round, data),
@@ -55,13 +55,13 @@ class PrototypeTask(ExtendedParametersTask[Prototypes]):
             optimizer_state,
         )
         own_sums = sum_class_embeddings(
-            task.model, training.vector, student.cohort, self.policy.min_images_per_class
+            task.model, result.vector, student.cohort, self.policy.min_images_per_class
         )
         return LocalTrainingResult(
-            np.concatenate((training.vector, own_sums)),
-            training.loss,
-            training.samples,
-            training.steps,
-            count_elements(task.layout.ranges(training.trained)) / self.layout.size,
-            training.optimizer_state,
+            np.concatenate((result.vector, own_sums)),
+            result.loss,
+            result.samples,
+            result.steps,
+            count_elements(task.layout.ranges(result.trained)) / self.layout.size,
+            result.optimizer_state,
         )

@@ -67,7 +67,7 @@ class ProxyTask(ExtendedParametersTask[Proxy]):
         loss = self.policy.build_loss(student, [proxy])
         assert isinstance(loss, PeerModel)
         plan = task.training_plan(round, data)
-        training = train_with_distillation(
+        result = train_with_distillation(
             student,
             loss,
             plan,
@@ -84,10 +84,10 @@ class ProxyTask(ExtendedParametersTask[Proxy]):
         phases = self.policy.extend_plan(plan, self.layout, round).phases
         trained = {name for phase in phases for name in phase.trained}
         return LocalTrainingResult(
-            np.concatenate((training.vector, proxy_vector)),
-            training.loss,
-            training.samples,
-            training.steps,
+            np.concatenate((result.vector, proxy_vector)),
+            result.loss,
+            result.samples,
+            result.steps,
             count_elements(self.layout.ranges(trained)) / self.layout.size,
-            training.optimizer_state,
+            result.optimizer_state,
         )

@@ -41,23 +41,23 @@ class ScaffoldTask(ExtendedParametersTask[Scaffold]):
         own, mean = np.split(controls, 2)
         student = task.make_student(start, round, data, task.model)
         correction = Teacher(task.name, mean - own, 1.0, len(student.cohort))
-        training = train_with_distillation(
+        result = train_with_distillation(
             student,
             self.policy.build_loss(student, [correction]),
             task.training_plan(round, data),
             task.transfer,
             optimizer_state,
         )
-        trained = task.layout.ranges(set(training.trained) - task.model.statistics)
-        gradient = (start - training.vector) / np.float32(
-            sum_step_lengths(student.recipe, training.steps)
+        trained = task.layout.ranges(set(result.trained) - task.model.statistics)
+        gradient = (start - result.vector) / np.float32(
+            sum_step_lengths(student.recipe, result.steps)
         )
         own = scatter_ranges(own, trained, gather_ranges(own - mean + gradient, trained))
         return LocalTrainingResult(
-            np.concatenate((training.vector, own, own)),
-            training.loss,
-            training.samples,
-            training.steps,
-            count_elements(task.layout.ranges(training.trained)) / self.layout.size,
-            training.optimizer_state,
+            np.concatenate((result.vector, own, own)),
+            result.loss,
+            result.samples,
+            result.steps,
+            count_elements(task.layout.ranges(result.trained)) / self.layout.size,
+            result.optimizer_state,
         )

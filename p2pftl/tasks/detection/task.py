@@ -105,7 +105,8 @@ class DetectionObjective(Objective):
         key: seed, twin and round
     """
 
-    # Otherwise a fit may diverge when an image without a finding follows many with findings.
+    # Otherwise local training may diverge when an image without a finding follows many with
+    # findings.
     max_gradient_norm = 10.0
     random_purpose = "detection"
 

@@ -126,8 +126,8 @@ class PrivateHeadTask(ClassificationTask):
             for name, source in zip(FINE_TUNING_STARTS, (vector, self.start, random), strict=True):
                 start = replace_encoder(random, source[: self._universal.encoder_length])
                 with self._universal.limit_outputs(self.classes):
-                    training = task.train_locally(start, 0, CurrentData(), None)
-                    metrics = task.score(training.vector, "test", CurrentData(), 0)
+                    result = task.train_locally(start, 0, CurrentData(), None)
+                    metrics = task.score(result.vector, "test", CurrentData(), 0)
                 accuracies[name].append(round(float(metrics["balanced_accuracy"]), 7))
         return accuracies
 

@@ -80,7 +80,7 @@ def test_fractional_orders_are_what_little_noise_needs() -> None:
 
 
 def learnt(noise: float, clip: float, recipe: Recipe = RECIPE, seed: int = 1) -> Vector:
-    """What a proxy becomes in one fit with fixed statistics."""
+    """What a proxy becomes in local training with fixed statistics."""
     pupil = Student(MODEL, NETWORK, START, COHORT, recipe, (seed, "ct-01", 0))
     mate = DPSGDPeerModel(pupil, FIRST, 0.5, noise, clip)
     train_with_distillation(pupil, mate, FixBN().plan(0, MODEL.layout), FixBN())

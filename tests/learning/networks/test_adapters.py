@@ -137,7 +137,7 @@ def test_the_first_values_of_everything_else_are_those_without_adapters(backbone
 
 
 @pytest.mark.parametrize("backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
-def test_a_fit_changes_adapters_and_head_and_nothing_else_and_uses_what_was_kept(
+def test_local_training_changes_adapters_and_head_and_nothing_else_and_uses_what_was_kept(
     backbone: Backbone,
 ) -> None:
     model = Model(ModelSpec(backbone, adapters=4), 2, 1)

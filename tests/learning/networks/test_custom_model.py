@@ -96,7 +96,7 @@ def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
     start = built_in.layout.unflatten(built_in.to_vector())
     results, scores = [], []
     for model in (built_in, custom):
-        training = fit_model(
+        result = fit_model(
             model,
             model.layout.flatten(start),
             COHORT,
@@ -108,8 +108,8 @@ def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
             round=0,
             features=CachedFeatures(model, FeatureCache()),
         )
-        results.append(model.layout.unflatten(training.vector))
-        scores.append(score_model(model, training.vector, COHORT, 2)["loss"])
+        results.append(model.layout.unflatten(result.vector))
+        scores.append(score_model(model, result.vector, COHORT, 2)["loss"])
     for name, values in results[0].items():
         np.testing.assert_allclose(results[1][name], values, rtol=1e-3, atol=1e-5)
     assert scores[0] == pytest.approx(scores[1], rel=1e-4)

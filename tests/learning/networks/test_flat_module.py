@@ -134,7 +134,7 @@ def test_two_twins_in_one_network_train_as_in_a_network_each(name: str) -> None:
         state = reference.state_dict()
         for key, values in network.layout.unflatten(vector).items():
             if name == "3-d" and "running" in key:
-                continue  # its cumulative average starts again with each fit
+                continue  # its cumulative average starts again with each local training
             torch.testing.assert_close(torch.from_numpy(values), state[key], rtol=1e-4, atol=1e-6)
 
 

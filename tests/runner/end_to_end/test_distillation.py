@@ -93,7 +93,7 @@ def test_a_run_is_the_same_whatever_the_order_and_every_twin_learns_from_the_oth
     assert all((one.vectors[name] != alone.vectors[name]).any() for name in NAMES)
 
 
-def test_the_fit_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path) -> None:
+def test_the_training_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path) -> None:
     """Round 0 alone, round 1 with the three others as tutors: written out with learn_from."""
     knowledge = Distil()
     tasks = {name: Teach(knowledge)(name, 1, 0.0) for name in NAMES}

@@ -35,7 +35,7 @@ def run_skewed(folder: Path, **changes: Any) -> Ran:
     return ran
 
 
-def test_twins_without_exchange_keep_the_head_from_class_sums(tmp_path: Path) -> None:
+def test_twins_without_exchange_keep_the_closed_form_head(tmp_path: Path) -> None:
     local_baseline = run_skewed(
         tmp_path / "local_baseline", knowledge=HEAD, local_baseline=True
     ).summary["local_baseline"]

@@ -159,7 +159,7 @@ def test_watching_changes_no_byte_of_any_model_and_no_other_fact(
     "gate", [MeasuringGate(), GainGate(), GainGate(0.3, metric="accuracy")], ids=repr
 )
 @everywhere
-def test_the_weights_of_a_ledger_are_those_of_the_merge(
+def test_the_weights_of_a_record_are_those_of_the_merge(
     setting: Callable[[Any], Toy], gate: Any, tmp_path: Path
 ) -> None:
     made = setting(gate)

@@ -114,7 +114,7 @@ def test_no_message_holds_any_entry_of_a_private_model(transfer: Transfer, tmp_p
 
 
 def test_the_values_on_the_wire_are_the_proxys_and_not_the_private_ones(tmp_path: Path) -> None:
-    """The first messages, against the fit that made them."""
+    """The first messages, against local training that made them."""
     run = behind(Proxy(), **PROXYFL)
     for message in wired(run, tmp_path)[:4]:
         assert message.payload is not None

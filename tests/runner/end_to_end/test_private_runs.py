@@ -76,7 +76,7 @@ def test_rounds_repeated_after_a_crash_count_and_get_new_noise(
     crash = {"kind": "crash", "twin": "ct-01", "at": 1.2, "revive_after": 0.1}
     ran = run(tmp_path, incidents=[crash], checkpoint={"every": 2}, pace="asynchronous")
     twins, fits = ran.summary["privacy"]["twins"], ran.of(TrainingFinished, "ct-01")
-    assert [training.round for training in fits] == [0, 0, 1, 2]
+    assert [event.round for event in fits] == [0, 0, 1, 2]
     assert [event.steps for event in ran.of(PrivacySpent, "ct-01")] == [2, 6, 8, 10]
     assert twins["ct-01"]["noise"] > twins["ct-02"]["noise"]
     assert twins["ct-01"]["epsilon"] <= 8
@@ -88,7 +88,7 @@ def test_more_rounds_train_only_while_the_budget_lasts(tmp_path: Path) -> None:
     budget = compute_epsilon(8 / 22, 2.0, 9, 1e-5)
     first = run(tmp_path, privacy={"noise": 2, "epsilon": budget})
     ran = here("--resume", first.folder, "--set", "rounds=6", out=first.folder)
-    assert [training.round for training in ran.of(TrainingFinished, "ct-01")] == [0, 1, 2, 3]
+    assert [event.round for event in ran.of(TrainingFinished, "ct-01")] == [0, 1, 2, 3]
     assert ran.summary["twins"]["ct-01"]["rounds"] == 6
     assert ran.summary["privacy"]["epsilon"] <= budget
     assert "2 twins ran out of budget" in ran.out
@@ -102,7 +102,7 @@ def test_with_noise_of_the_system_repeated_rounds_count_again(tmp_path: Path) ->
     assert "gives the same digest" not in first.page
     before = first.of(TrainingFinished, "ct-01")
     ran = here("--resume", first.folder, "--set", "rounds=4", out=first.folder)
-    new = [training for training in ran.of(TrainingFinished, "ct-01") if training not in before]
+    new = [event for event in ran.of(TrainingFinished, "ct-01") if event not in before]
     assert len(new) > 1  # it went on from a checkpoint before the last round
     assert ran.summary["privacy"]["twins"]["ct-01"]["steps"] == 2 * (len(before) + len(new))
     (ran.folder / "privacy" / "ct-01.steps").write_text("?")
@@ -139,7 +139,7 @@ def test_what_the_noise_does_not_cover_is_refused(
     assert caught.value.code == code
 
 
-def test_a_task_with_a_fit_of_its_own_is_refused(
+def test_a_task_with_local_training_of_its_own_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ClassificationTask, "training", lambda *_: None)
@@ -196,7 +196,7 @@ def test_every_task_trains_privately_and_can_be_audited(task: str, tmp_path: Pat
     shutil.copytree(ROOT / "examples", tmp_path / "in")
     ran = here(write_scenario(tmp_path / "in", base, **TASKS[task]), out=tmp_path / "run")
     assert ran.code == 0, ran.err
-    assert all(training.loss > 0 and training.steps == 2 for training in ran.of(TrainingFinished))
+    assert all(event.loss > 0 and event.steps == 2 for event in ran.of(TrainingFinished))
     assert len(ran.of(PrivacySpent)) == len(ran.of(TrainingFinished)) == 2
     audit = CliRunner().invoke(app, ["audit", str(ran.folder), "--shadows", "4"])
     assert audit.exit_code == 0, audit.stderr

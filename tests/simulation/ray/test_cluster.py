@@ -85,7 +85,7 @@ def where(executor: RayExecutor, run: Toy) -> dict[str, str]:
     return {name: executor.machine(name) for name in run.names}
 
 
-def test_crews_are_spread_over_the_machines_and_the_bytes_are_those_of_one_process(
+def test_workers_are_spread_over_the_machines_and_the_bytes_are_those_of_one_process(
     cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(SIX, rounds=5, rate=0.2, pace=Asynchronous())
@@ -167,7 +167,7 @@ MessageCipher.open = note_message
     ("security", "is_encrypted"),
     [({}, True), ({"keys": "keys"}, True), ({"encrypt": "off"}, False)],
 )
-def test_messages_between_actors_are_sealed_by_default_and_the_digest_stays(
+def test_messages_between_actors_are_encrypted_by_default_and_the_digest_stays(
     cluster: Cluster, security: dict[str, str], is_encrypted: bool, tmp_path: Path
 ) -> None:
     made = CliRunner().invoke(app, ["keys", "ct-01", "ct-02", "--out", str(tmp_path / "keys")])

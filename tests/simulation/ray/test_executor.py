@@ -160,7 +160,7 @@ class TellsItsKeys(Toy):
         return twin
 
 
-def test_an_actor_gets_only_its_own_private_keys_and_sealed_messages_give_the_same_result(
+def test_an_actor_gets_only_its_own_private_keys_and_encrypted_messages_give_the_same_result(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     incidents = [Crash("ct-02", 1.57, 0.7)]
@@ -216,7 +216,7 @@ def test_who_is_killed_unasked_is_revived_and_the_run_is_degraded(
     assert times == sorted(times)
 
 
-def test_a_crew_that_is_killed_comes_back_member_by_member(
+def test_a_worker_that_is_killed_comes_back_member_by_member(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(FOUR, rounds=6, rate=0.1, pace=Asynchronous())
@@ -271,7 +271,7 @@ def test_a_process_that_dies_while_the_run_is_saved_is_revived(
 
 
 @pytest.mark.slow
-def test_saving_does_not_wait_for_a_fit(executor: RayExecutor, tmp_path: Path) -> None:
+def test_saving_does_not_wait_for_training(executor: RayExecutor, tmp_path: Path) -> None:
     run = toy(FOUR, rounds=2, task=Sleepy)
     first = executor.start(run, apart(run), CheckpointStore(tmp_path))
     conductor = Conductor(run.world, executor, first, pause_requested=lambda: True)
@@ -328,7 +328,7 @@ def test_a_process_that_dies_while_it_starts_is_started_again(
     assert not outcome.degraded
 
 
-def test_a_process_that_is_frozen_is_ended_named_and_revived_and_a_long_fit_is_not(
+def test_a_process_that_is_frozen_is_ended_named_and_revived_and_a_long_training_is_not(
     executor: RayExecutor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog, "CHECK_INTERVAL", 0.3)
@@ -356,7 +356,9 @@ def test_no_round_is_missing_before_a_revival(executor: RayExecutor, tmp_path: P
 
 @dataclass(frozen=True)
 class Selfish(Pull):
-    """The first twin's second fit lets no other thread of its process run for some seconds."""
+    """The first twin's second local training lets no other thread of its process run for some
+    seconds.
+    """
 
     def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
@@ -368,7 +370,7 @@ class Selfish(Pull):
 
 @dataclass(frozen=True)
 class Sleepy(Pull):
-    """Each fit takes some seconds."""
+    """Each local training takes some seconds."""
 
     seconds: ClassVar[float] = 8.0
 

@@ -41,7 +41,7 @@ def test_a_machine_without_cores_is_used_where_there_is_no_other() -> None:
     assert by_machine(ALONE, [Machine("a", 0)]) == {"a": 12}
 
 
-def test_large_crews_count_by_their_members() -> None:
+def test_large_workers_count_by_their_members() -> None:
     crews = [NAMES[:6], *((name,) for name in NAMES[6:])]
     found = place_workers(crews, [Machine("a", 2), Machine("b", 2)])
     assert Counter(one.machine for one in found[1:]) == {
@@ -82,7 +82,7 @@ def test_cuda_without_a_gpu_is_an_error() -> None:
 
 
 @given(st.integers(1, 200), st.integers(1, 16))
-def test_all_crews_fit_on_the_gpus_and_none_asks_for_more_than_one(crews: int, gpus: int) -> None:
+def test_all_workers_fit_on_the_gpus_and_none_asks_for_more_than_one(crews: int, gpus: int) -> None:
     fraction = compute_gpu_share(crews, gpus)
     assert 0 < fraction <= 1
     assert math.floor(1 / fraction) * gpus >= crews

@@ -68,7 +68,9 @@ def split_statistics(vector: Vector) -> tuple[np.ndarray, np.ndarray]:
 # ---------------------------------------------------------------------- what is told
 
 
-def test_after_a_fit_the_vector_holds_sum_and_count_of_the_embeddings_of_each_class() -> None:
+def test_after_local_training_the_vector_holds_sum_and_count_of_the_embeddings_of_each_class() -> (
+    None
+):
     task = prototyped()
     vector = task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
     sums, counts = split_statistics(vector)
@@ -190,7 +192,7 @@ def test_a_prototype_where_the_embedding_already_is_pulls_at_nothing() -> None:
     assert not any(layer._forward_pre_hooks for layer in MODEL.leaf_modules(0))
 
 
-def test_the_first_fit_is_a_plain_one_bit_for_bit_and_so_is_one_without_weight() -> None:
+def test_the_first_training_is_a_plain_one_bit_for_bit_and_so_is_one_without_weight() -> None:
     task = prototyped()
     first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
     assert (

@@ -58,7 +58,7 @@ def trainable(vector: Vector) -> tuple[Model, torch.optim.SGD]:
 
 
 def test_both_networks_learn_by_the_published_losses_written_by_hand() -> None:
-    """As torch modules under torch.optim, on the batches that a fit without company sees.
+    """As torch modules under torch.optim, on the batches that local training without company sees.
 
     A = 0.3.
     """
@@ -88,7 +88,7 @@ def test_both_networks_learn_by_the_published_losses_written_by_hand() -> None:
 
 
 def batches() -> list[np.ndarray]:
-    """The rows that a fit of round 0 shows, batch by batch."""
+    """The rows that a local training of round 0 shows, batch by batch."""
     from p2pftl.rng import make_generator
 
     order = make_generator(1, "order", "ct-01", 0, 0).permutation(24)
@@ -170,7 +170,7 @@ def test_what_is_scored_is_the_private_model_whatever_the_proxy_is() -> None:
     )
 
 
-def test_a_fit_is_the_same_twice_and_costs_two() -> None:
+def test_local_training_is_the_same_twice_and_costs_two() -> None:
     task = proxied()
     one, other = (
         task.train_locally(task.initial_parameters(), 3, CurrentData(), None) for _ in range(2)

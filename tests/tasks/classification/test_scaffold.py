@@ -30,10 +30,10 @@ def parts(vector: Vector) -> tuple[Vector, Vector, Vector]:
     return vector[:SIZE], vector[SIZE : 2 * SIZE], vector[2 * SIZE :]
 
 
-def test_the_first_fit_is_a_plain_one_and_its_mean_gradient_is_sent() -> None:
+def test_the_first_training_is_a_plain_one_and_its_mean_gradient_is_sent() -> None:
     task = scaffold(epochs=4)
-    training = task.train_locally(task.initial_parameters(), 0, NOW, None)
-    model, own, sent = parts(training.vector)
+    result = task.train_locally(task.initial_parameters(), 0, NOW, None)
+    model, own, sent = parts(result.vector)
     np.testing.assert_array_equal(model, task.task.train_locally(START, 0, NOW, None).vector)
     np.testing.assert_allclose(own, (START - model) / (4 * 0.01), rtol=1e-5)
     assert sent.tobytes() == own.tobytes()

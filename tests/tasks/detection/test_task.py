@@ -162,7 +162,7 @@ def test_the_loss_of_the_policy_counts(model: Detector, start: np.ndarray) -> No
     )
 
 
-def test_a_fit_that_diverges_says_so(model: Detector, start: np.ndarray) -> None:
+def test_local_training_that_diverges_says_so(model: Detector, start: np.ndarray) -> None:
     wild = task(model, start, Recipe(optimizer="sgd", lr=100.0, batch=1, epochs=2))
     with pytest.raises(TrainingDiverged) as refused:
         wild.train_locally(start * np.float32(1e30), 0, CurrentData(), None)

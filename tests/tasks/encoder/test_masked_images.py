@@ -128,7 +128,7 @@ def test_a_private_decoder_does_not_travel() -> None:
     ]
 
 
-def test_a_fit_that_diverges_says_so_and_one_without_images_cannot_begin() -> None:
+def test_local_training_that_diverges_says_so_and_one_without_images_cannot_begin() -> None:
     with pytest.raises(TrainingDiverged):
         task(Recipe(lr=100.0, steps=30)).train_locally(START * 1e4, 0, CurrentData(), None)
     with pytest.raises(DataError):

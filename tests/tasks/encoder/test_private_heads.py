@@ -77,7 +77,7 @@ def test_a_large_head_with_unused_outputs_learns_as_a_small_one() -> None:
     )
 
 
-def test_the_model_counts_all_outputs_again_after_a_fit_and_a_score() -> None:
+def test_the_model_counts_all_outputs_again_after_local_training_and_a_score() -> None:
     one = task(2)
     one.score(one.train_locally(START, 0, CurrentData(), None).vector, "test", CurrentData(), 0)
     assert MODEL.outputs == MODEL.classes == 5
