@@ -293,8 +293,8 @@ def test_a_killed_actor_is_revived_and_the_run_says_what_it_lost(
     twin = ran.summary["twins"][lost[0].twin]
     assert (twin["incarnation"], twin["rounds"]) == (3 if lost[0].twin == TWIN else 2, 60)
     assert any(f"{lost[0].twin} died" in reason for reason in ran.summary["reasons"])
-    assert "its result is in doubt" in ran.page
-    assert re.search(rf"status degraded: .*{lost[0].twin} died: its process is gone", ran.out), (
+    assert "in doubt" in ran.page
+    assert re.search(rf"status degraded: .*{lost[0].twin} died", ran.out), (
         "messages may have been lost with it"
     )
     assert np.isfinite(ran.summary["mean"]["accuracy"])

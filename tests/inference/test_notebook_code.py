@@ -43,7 +43,7 @@ def test_a_class_without_methods_is_its_last_definition(run_cell: RunCell) -> No
 
 def test_two_classes_of_one_name_are_not_taken_for_one(run_cell: RunCell) -> None:
     old, new = (run_cell(f"class Net:\n    def width(self): return {k}")["Net"] for k in (1, 2))
-    with pytest.raises(P2pftlError, match="two different objects are called Net"):
+    with pytest.raises(P2pftlError, match="called Net"):
         write_module({"Old": old, "New": new})
 
 

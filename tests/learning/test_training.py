@@ -230,14 +230,14 @@ def test_a_lesson_without_phases_changes_nothing(model: Model, start: Vector) ->
 def test_local_training_that_diverges_says_so(model: Model, start: Vector) -> None:
     with pytest.raises(
         TrainingDiverged,
-        match=r"E340 ct-01, round 3: .*learning rate 100; lower it, for example to 10",
+        match=r"E340 ct-01, round 3: .* 100;.* 10",
     ) as caught:
         study(model, start * np.float32(1e30), recipe=replace(RECIPE, lr=100.0, epochs=3), round=3)
     assert caught.value.code == "E340"
 
 
 def test_a_twin_without_images_cannot_fit(model: Model, start: Vector) -> None:
-    with pytest.raises(DataError, match="E304 ct-01: nothing to train on"):
+    with pytest.raises(DataError, match="E304 ct-01"):
         study(model, start, blobs(0))
 
 

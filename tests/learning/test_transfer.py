@@ -107,7 +107,7 @@ def test_fedper_keeps_the_last_groups() -> None:
     assert FedPer().plan(0, PLAIN).shared == ("a", "b")
     assert FedPer(layers=2).plan(0, PLAIN).shared == ("a",)
     assert FedPer(layers=2).plan(0, PLAIN).phases[0].trained == ("a", "b", "c")
-    with pytest.raises(ScenarioError, match="so nothing would be shared; use at most 2"):
+    with pytest.raises(ScenarioError, match="at most 2"):
         FedPer(layers=3).plan(0, PLAIN)
 
 

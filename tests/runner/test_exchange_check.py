@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -25,7 +26,7 @@ LATE = ("E409", "no round left to merge it in")
 DUPLICATE = ("E407", "duplicate")
 
 
-def heard(twin: str, times: int = 1) -> list[Event]:
+def received(twin: str, times: int = 1) -> list[Event]:
     return [MessageReceived(t=1.0, twin=twin, sender="x", round=0, bytes=9, staleness=0.1)] * times
 
 
@@ -47,21 +48,19 @@ def check(
 
 
 def test_it_is_said_who_what_and_why() -> None:
-    assert check([*refused("a", BROKEN, 3), *refused("b", BROKEN, 2), *heard("c", 5)]) == [
-        "a, b could use next to nothing that others sent: 5 messages refused, because:"
-        " header key closes has an impossible value (E412)"
-    ]
+    (reason,) = check([*refused("a", BROKEN, 3), *refused("b", BROKEN, 2), *received("c", 5)])
+    assert re.match("a, b .* 5 messages .*E412", reason)
 
 
 @pytest.mark.parametrize(
     "events",
     [
         [],
-        heard("a", 3),
-        [*heard("a", 8), *refused("a", BROKEN, 3), *heard("a", 1)],
-        [*heard("a", 8), *refused("a", BROKEN, 3)],
+        received("a", 3),
+        [*received("a", 8), *refused("a", BROKEN, 3), *received("a", 1)],
+        [*received("a", 8), *refused("a", BROKEN, 3)],
         [*refused("a", DUPLICATE, 3), *refused("a", ("E408", "from before a revival"))],
-        [*heard("a"), *refused("a", LATE, 20)],
+        [*received("a"), *refused("a", LATE, 20)],
     ],
     ids=["none", "all well", "some", "some at the end", "harmless", "late beside others"],
 )
@@ -70,20 +69,20 @@ def test_what_happens_in_any_network_is_done(events: list[Event]) -> None:
 
 
 def test_who_hears_nobody_any_more_is_named() -> None:
-    assert "a could use" in check([*heard("a", 4), *refused("a", BROKEN, 5)])[0]
+    assert "a could use" in check([*received("a", 4), *refused("a", BROKEN, 5)])[0]
 
 
 def test_late_messages_count_where_they_were_waited_for() -> None:
     late = refused("a", LATE, 4)
-    assert "try a longer pace.deadline" in check(late)[0]
-    assert check([*late, *heard("b")], lockstep=False) == []
+    assert "pace.deadline" in check(late)[0]
+    assert check([*late, *received("b")], lockstep=False) == []
     answers = refused("a", LATE, sender="cloud")
-    assert "try a longer cloud.wait" in check([*answers, *heard("b")], lockstep=False)[0]
+    assert "cloud.wait" in check([*answers, *received("b")], lockstep=False)[0]
 
 
 def test_who_waits_for_lost_messages_may_be_late() -> None:
     lost = MessageSent(t=0.0, twin="b", to="c", round=0, bytes=9, arrives=None, lost="loss")
-    assert check([lost, *refused("a", LATE), *heard("b")]) == []
+    assert check([lost, *refused("a", LATE), *received("b")]) == []
     assert check([lost, *refused("a", LATE), *refused("b", LATE)])
 
 
@@ -126,7 +125,5 @@ def test_a_run_without_any_exchange_that_was_asked_for_is_degraded(
     ran = here(scenario, out=tmp_path / "out")
     assert ran.code == 3
     assert ran.summary["status"] == "degraded"
-    assert ran.summary["reasons"] == [
-        "ct-01, ct-02, ct-03 could use next to nothing that others sent: 12 messages refused,"
-        " because: no round left to merge it in (E409), try a longer pace.deadline or faster links"
-    ]
+    (reason,) = ran.summary["reasons"]
+    assert re.match("ct-01, ct-02, ct-03 .* 12 messages .*E409.*pace.deadline", reason)

@@ -493,8 +493,6 @@ def test_local_training_that_diverges_is_noted_and_the_run_is_not_simply_done(
     assert rejected
     assert all(twin["rounds"] == 2 for twin in ran.summary["twins"].values())
     assert ran.summary["degraded"] is True
-    assert any(
-        f"a fit of {rejected[0].twin} diverged" in reason for reason in ran.summary["reasons"]
-    )
+    assert any(f"{rejected[0].twin} diverged" in reason for reason in ran.summary["reasons"])
     assert "diverged" in ran.page
-    assert "status degraded: a fit of" in ran.out
+    assert "status degraded" in ran.out

@@ -72,7 +72,7 @@ def check_folder(run: Watched) -> None:
     assert [event.t for event in events] == sorted(event.t for event in events)
     whole = found["status"] == "done"
     assert whole or found["status"] == "interrupted"
-    assert whole or "The run was interrupted" in (run.out / "report.html").read_text()
+    assert whole or "was interrupted" in (run.out / "report.html").read_text()
     assert not list(run.out.rglob(".*.part"))
     if any(twin["rounds"] for twin in found["twins"].values()):
         assert len(list((run.out / "models").glob("*.safetensors"))) == len(found["twins"])

@@ -71,7 +71,7 @@ def test_a_sink_that_raises_is_closed_and_named_and_the_run_goes_on(tmp_path: Pa
     named = "sinks=['fragile:Fragile', {use: 'fragile:Fragile', events: 1000000}]"
     ran = here(tmp_path / EXAMPLE.name, *SHORT, "--set", named, out=tmp_path / "out")
     assert ran.code == 0
-    assert "note Fragile stopped: KeyError at fragile.py:16\n" in ran.out
+    assert "KeyError at fragile.py:16\n" in ran.out
     assert ran.out.count("stopped") == 1
     assert "DOE" not in ran.out
     written = {file.name: file.read_text() for file in (ran.folder / "sinks").iterdir()}

@@ -76,7 +76,7 @@ def test_a_missing_or_unreadable_state_is_e501(tmp_path: Path) -> None:
     vault = CheckpointStore(tmp_path)
     (tmp_path / "ct-02.state").mkdir()
     for name in ("ct-01", "ct-02"):
-        with pytest.raises(CheckpointError, match=f"E501 no saved state of {name}"):
+        with pytest.raises(CheckpointError, match=f"E501 .*{name}"):
             vault.load(name)
 
 

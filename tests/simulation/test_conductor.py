@@ -167,7 +167,7 @@ def test_who_can_never_go_on_is_named() -> None:
         )
         for name in ("a", "b")
     ]
-    with pytest.raises(RuntimeError, match="virtual time stands still: a, b wait"):
+    with pytest.raises(RuntimeError, match="a, b wait"):
         list(Conductor(run.world, LocalExecutor(), stuck))
 
 

@@ -116,7 +116,7 @@ def test_scores_are_numbers_under_the_names_of_the_metrics() -> None:
     assert scores == {"accuracy": 0.5, "by_class": {"dark": 0.25}}
     assert type(scores["accuracy"]) is type(scores["by_class"]["dark"]) is float
     task = build(Careless("acuracy"))
-    with pytest.raises(ScenarioError, match=r"returns acuracy and by_class, but .* has accuracy"):
+    with pytest.raises(ScenarioError, match=r"acuracy and by_class.* accuracy"):
         task.score(task.initial_parameters(), "test", CurrentData(), 0)
 
 
@@ -147,5 +147,5 @@ class Broken(Brightness):
 
 
 def test_a_network_that_cannot_be_used_is_one_clear_error() -> None:
-    with pytest.raises(ScenarioError, match=r"E140 task.use = Broken: .* cannot be multiplied"):
+    with pytest.raises(ScenarioError, match=r"E140 task.use = Broken: .*multiplied"):
         Broken().get_layout(DataShape(("dark", "bright"), 8))

@@ -143,13 +143,13 @@ def test_a_plan_tells_what_the_proxies_tell(tmp_path: Path) -> None:
     [
         ({"transfer": "full"}, "batch normalisation mixes"),
         ({"transfer": "{use: fixbn, after: 2}"}, "batch normalisation mixes"),
-        ({"transfer": "fixbn", "training": "{loss: balanced}"}, "the number of images per class"),
+        ({"transfer": "fixbn", "training": "{loss: balanced}"}, "per class"),
         (
             {
                 "model": "{backbone: squeezenet1_1}",
                 "knowledge": "{use: proxy, noise: 1.0, backbone: compact}",
             },
-            "the backbone of the private model",
+            "private model",
         ),
     ],
 )

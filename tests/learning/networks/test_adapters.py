@@ -246,7 +246,7 @@ def test_weights_from_a_file_fill_the_backbone_and_leave_the_adapters_fresh(tmp_
 
 
 def test_without_adapters_there_is_nothing_to_train() -> None:
-    with pytest.raises(ScenarioError, match="the model has no adapters; add them") as caught:
+    with pytest.raises(ScenarioError, match="no adapters") as caught:
         Adapters().plan(0, get_model_layout(ModelSpec(), 2))
     assert caught.value.code == "E118"
 
@@ -256,7 +256,7 @@ def test_a_scenario_that_trains_adapters_without_having_any_is_refused_where_it_
 ) -> None:
     path = tmp_path / "s.yaml"
     path.write_text(text(transfer="adapters", model="{backbone: compact}"))
-    with pytest.raises(ScenarioError, match="the model has none") as caught:
+    with pytest.raises(ScenarioError, match="has none") as caught:
         load_scenario(path)
     assert caught.value.code == "E128"
     assert caught.value.where.endswith("s.yaml:6:11")

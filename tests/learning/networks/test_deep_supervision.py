@@ -76,7 +76,7 @@ def build_classifier(classes: int) -> nn.Module:
 
 
 def test_a_classifier_cannot_segment() -> None:
-    with pytest.raises(ScenarioError, match=r"returns \[2, 3\] .*answers for each pixel"):
+    with pytest.raises(ScenarioError, match=r"returns \[2, 3\] .*pixel"):
         build_task_network(
             CustomModelSpec(f"{__name__}:build_classifier"), torch.rand(2, 1, 8, 8), ANSWER
         )

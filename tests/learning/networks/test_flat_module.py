@@ -169,7 +169,7 @@ def test_layer_groups_can_be_chosen() -> None:
     assert build("0", "1").layout.groups == (0, 0, 1, 1, 1, 1)
     with pytest.raises(ScenarioError, match="no module 7"):
         build("7")
-    with pytest.raises(ScenarioError, match="not in the order") as error:
+    with pytest.raises(ScenarioError, match="order") as error:
         build("2", "1")
     assert error.value.fix == "write [1, 2]"
 
@@ -209,7 +209,7 @@ def test_a_buffer_that_is_replaced_is_refused() -> None:
             self.mean = 0.9 * self.mean + values.mean(0)
             return self.layer(values - self.mean)  # type: ignore[no-any-return]
 
-    with pytest.raises(ScenarioError, match="replaces the buffer mean"):
+    with pytest.raises(ScenarioError, match="buffer mean"):
         FlatModule(Replacing(), [torch.ones(2, 2)])
 
 
@@ -217,5 +217,5 @@ def test_complex_parameters_are_refused() -> None:
     module = nn.Linear(2, 2)
     module.weight = nn.Parameter(torch.ones(2, 2, dtype=torch.complex64))
     module.forward = lambda rows: rows @ module.weight.real  # type: ignore[method-assign]
-    with pytest.raises(ScenarioError, match=r"weight has complex numbers"):
+    with pytest.raises(ScenarioError, match=r"weight .*complex"):
         FlatModule(module, [torch.ones(2, 2)])

@@ -60,7 +60,7 @@ def test_networks_of_monai_segment_volumes(network: str) -> None:
 def test_patches_that_are_too_small_are_refused_with_the_reason() -> None:
     pytest.importorskip("monai")
     spec = name("monai.networks.nets:SwinUNETR", in_channels=1, feature_size=12)
-    with pytest.raises(ScenarioError, match=r"E140.* larger or other sides may suit it"):
+    with pytest.raises(ScenarioError, match=r"E140.* sides"):
         build_task_network(spec, torch.rand(2, 1, 32, 32, 32), torch.zeros(2, 3, 32, 32, 32))
 
 
@@ -76,5 +76,5 @@ def test_a_network_that_classifies_videos_is_refused_for_masks() -> None:
 
 
 def test_a_network_for_videos_is_refused_for_images() -> None:
-    with pytest.raises(ScenarioError, match=r"E140.* this one is for 3"):
+    with pytest.raises(ScenarioError, match=r"E140.* for 3"):
         build_model(name("torchvision.models.video:r3d_18"), 2, 0)

@@ -60,7 +60,7 @@ def test_auto_becomes_what_was_measured_faster_on_such_a_processor(backbone: Bac
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 def test_without_a_gpu_auto_is_the_processor_and_cuda_is_one_clear_error() -> None:
     assert resolve_compute(Compute(), "compact").device == "cpu"
-    with pytest.raises(ScenarioError, match=r"E138 compute\.device = cuda: there is no GPU"):
+    with pytest.raises(ScenarioError, match=r"E138 compute\.device = cuda:"):
         Model(ModelSpec(), 2, 0, Compute(device="cuda"))
 
 

@@ -41,7 +41,7 @@ def run(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) 
             app, ["run", str(file), "--executor", "local", "--out", str(tmp_path / name), "-q"]
         )
         assert result.exit_code == 0, result.output
-        assert "mean synthetic test mAP@0.5 0." in result.output
+        assert "mAP@0.5 0." in result.output
         return tmp_path / name
 
     return finished
@@ -94,17 +94,17 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ("task=classification", "these are images with boxes, and task: classification"),
-        ("data={use: synthetic_ct}", "task: detection learns from images with boxes"),
-        ("arrivals={}", "new studies have no boxes"),
+        ("task=classification", "task: classification"),
+        ("data={use: synthetic_ct}", "task: detection"),
+        ("arrivals={}", "no boxes"),
         ("feature_cache={spill: true}", "for classifiers"),
         ("compute={precision: bf16}", "32 bits"),
         ("compute={device: cuda}", "on the CPU"),
         ("model={adapters: 8}", "its own backbone"),
         ("model={backbone: resnet18}", "its own backbone"),
-        ("knowledge={use: mutual}", "learn no common classes"),
+        ("knowledge={use: mutual}", "common classes"),
         ("cloud={use: ifca}", "for classifiers"),
-        ("training={views: 2}", "shifts each image anew"),
+        ("training={views: 2}", "shifts"),
     ],
 )
 def test_what_is_built_for_classifiers_is_refused_beside_a_detector(

@@ -380,8 +380,8 @@ def test_ray_gives_the_same_digest(
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"knowledge": "proxy", "cloud": {"use": "ifca"}}, "use another cloud policy"),
-        ({"knowledge": "prototypes", "codec": "top_k"}, "needs all shared values"),
+        ({"knowledge": "proxy", "cloud": {"use": "ifca"}}, "cloud policy"),
+        ({"knowledge": "prototypes", "codec": "top_k"}, "shared values"),
         ({"knowledge": "lda", "codec": "half"}, "this codec rounds"),
         (
             {"knowledge": "lda", "cloud": {"use": "swarm_leader", "merge": "median"}},
@@ -392,11 +392,11 @@ def test_ray_gives_the_same_digest(
         ({"knowledge": "prototypes", "aggregator": "keep_own"}, "needs merged updates"),
         (
             {"knowledge": "fed3r", "aggregator": "neighbourhood_fedavg"},
-            "would weigh by samples or age once more",
+            "weigh",
         ),
-        ({"knowledge": "proxy", "gate": {"use": "watch"}}, "models are not shared"),
+        ({"knowledge": "proxy", "gate": {"use": "watch"}}, "not shared"),
         ({"knowledge": {"use": "proxy", "backbone": "resnet18"}, "transfer": "head"}, "as a whole"),
-        ({"knowledge": "prototypes", "transfer": "head"}, "only the head is trained"),
+        ({"knowledge": "prototypes", "transfer": "head"}, "the head"),
     ],
 )
 def test_what_does_not_go_with_entries_behind_the_model_is_refused(

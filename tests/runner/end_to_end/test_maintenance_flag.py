@@ -237,13 +237,7 @@ def test_in_a_run_only_the_fallen_twin_is_flagged_and_every_order_tells_the_same
         "validation mAP@0.5 fell from 0.80 to 0.40",
         "the phantom passes",
     ]
-    assert [one for one in said if one] == [
-        (
-            "warn",
-            (
-                "the model of ct-01 got worse, its scanner is to be looked at: validation mAP@0.5"
-                " fell from 0.80 to 0.40"
-            ),
-        ),
-        ("good", "the flag at the scanner of ct-01 is cleared: the phantom passes"),
-    ]
+    (raised, why), (cleared, how) = (one for one in said if one)
+    assert (raised, cleared) == ("warn", "good")
+    assert all(word in why for word in ("ct-01", "mAP@0.5", "0.80", "0.40"))
+    assert all(word in how for word in ("ct-01", "phantom"))

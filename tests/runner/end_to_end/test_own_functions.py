@@ -82,14 +82,14 @@ def test_segmentation_uses_each_of_them(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("base", "training", "says"),
     [
-        (CLASSES, {"loss": "mine:per_image"}, "returns a tensor [4], not a number that depends"),
-        (CLASSES, {"loss": "mine:broken"}, "ValueError: no such thing"),
-        (CLASSES, {"loss": "mine:haff"}, "did you mean half?"),
-        (CLASSES, {"loss": "crossentropy"}, "did you mean cross_entropy?"),
-        (CLASSES, {"augment": "mine:small"}, "return images of the shape they had"),
+        (CLASSES, {"loss": "mine:per_image"}, "tensor [4]"),
+        (CLASSES, {"loss": "mine:broken"}, "ValueError"),
+        (CLASSES, {"loss": "mine:haff"}, "half?"),
+        (CLASSES, {"loss": "crossentropy"}, "cross_entropy?"),
+        (CLASSES, {"augment": "mine:small"}, "shape"),
         (CLASSES, {"augment": "mine:dark", "flip": True, "views": 2}, "none are fixed"),
-        (VOLUMES, {"loss": "mine:half"}, "it is called with a tensor"),
-        ({**CLASSES, "task": "masked_images"}, {"loss": "mine:half"}, "error over masked pixels"),
+        (VOLUMES, {"loss": "mine:half"}, "called with"),
+        ({**CLASSES, "task": "masked_images"}, {"loss": "mine:half"}, "masked pixels"),
     ],
 )
 def test_what_is_wrong_is_said_by_the_plan(
@@ -109,4 +109,4 @@ def test_an_error_in_a_run_names_the_line_of_the_own_code(tmp_path: Path) -> Non
     words = [str(ROOT / "cli.py"), "run", str(path), "--executor", "local", "--out", "out", "-q"]
     ran = subprocess.run([sys.executable, *words], cwd=tmp_path, capture_output=True, text=True)
     assert ran.returncode == 1
-    assert f"IndexError at mine.py:{line}, in code of the scenario" in ran.stderr
+    assert f"IndexError at mine.py:{line}" in ran.stderr

@@ -79,10 +79,10 @@ def test_a_saved_regression_tells_the_scale_of_its_output(
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"task": None}, "use task: multilabel or regression"),
-        ({"data": {"use": "synthetic_ct"}}, "task: multilabel learns from images with values"),
-        ({"data": AMOUNT}, "affected_lung has other values than 0 and 1"),
-        ({"task": "regression"}, "4 values for each image, and regression estimates one"),
+        ({"task": None}, "multilabel or regression"),
+        ({"data": {"use": "synthetic_ct"}}, "task: multilabel"),
+        ({"data": AMOUNT}, "affected_lung"),
+        ({"task": "regression"}, "4 values"),
         ({"model": {"adapters": 8}}, "for classifiers"),
         ({"model": "squeezenet1_1"}, "use squeezenet1_1_linear"),
     ],

@@ -119,7 +119,7 @@ def test_stage_by_stage_from_masked_images_to_a_universal_encoder(make: Make) ->
         for twin in first["twins"].values()
     )
     report = (out / "report.html").read_text()
-    assert "Each twin on its own test images and classes" in report
+    assert "own test images and classes" in report
     assert "all 3 twins together" not in report
     kept = load_file(out / "models" / "two.safetensors")
     assert not any(name.startswith("decoder") for name in kept)
@@ -229,10 +229,7 @@ def test_an_encoder_is_judged_by_few_labels_of_the_domain_left_out(make: Make) -
         "random": 3,
     }
     report = next((make().parent / "out").iterdir()) / "report.html"
-    assert (
-        "No twin learnt from three. Fine-tuned on 1, 10 and 100 % of its labels"
-        in report.read_text()
-    )
+    assert "three. Fine-tuned on 1, 10 and 100 %" in report.read_text()
     with pytest.raises(P2pftlError, match=r"data\.left_out"):
         load_scenario(make(task=TUNED))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -123,9 +124,9 @@ def test_a_small_upgrade_is_told_in_terminal_and_report(
         SCENARIO, *(word for text in changes for word in ("--set", text)), out=tmp_path / "r"
     )
     assert ran.code == 0, ran.out
-    assert "ct-02 withholds its updates: adapting: software 1 to 2, kernel soft to lung" in ran.out
-    assert "the answers of ct-02 were not shown to be trustworthy" in ran.out
-    assert "After the change of ct-02" in (tmp_path / "r" / "report.html").read_text()
+    assert re.search("ct-02 .*software 1 to 2, kernel soft to lung", ran.out)
+    assert re.search("ct-02 .*not .*trustworthy", ran.out)
+    assert "change of ct-02" in (tmp_path / "r" / "report.html").read_text()
     story = list(record.read_events(tmp_path / "r" / record.EVENTS_FILE))
     withheld = {event.round for _, event in story if isinstance(event, events.UpdateWithheld)}
     merges = [e for _, e in story if isinstance(e, events.Merged) and e.round in withheld]

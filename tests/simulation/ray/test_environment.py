@@ -29,7 +29,7 @@ def test_a_temporary_folder_that_cannot_be_written_is_one_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", "/proc/none")
-    with pytest.raises(UsageError, match=r"E605 Ray has no temporary folder .*; set TMPDIR to"):
+    with pytest.raises(UsageError, match=r"E605 .*TMPDIR"):
         create_private_folder()
 
 

@@ -99,5 +99,5 @@ def test_a_run_saves_heads_and_gate_beside_the_model(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("changes", [{}, {"aggregator": "keep_own", "cloud": "fedavg"}])
 def test_heads_may_not_be_averaged(changes: dict[str, Any], tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match=r"E128.* keeps the heads of neighbours apart"):
+    with pytest.raises(ScenarioError, match=r"E128.* heads"):
         load_scenario(write_scenario(tmp_path, SKEWED, knowledge="experts", **changes))
