@@ -282,6 +282,7 @@ def test_nothing_of_a_patient_comes_out_of_a_run_on_ray_that_goes_wrong(
     check_clean(everything(ran.folder) | meanwhile | {"screen": ran.out.encode()}, ward[2])
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_a_killed_actor_is_revived_and_the_run_says_what_it_lost(
     killed: tuple[Ran, dict[str, bytes]],

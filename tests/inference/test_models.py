@@ -160,6 +160,7 @@ def test_a_network_of_torchvisions_name_answers_the_same_there(
         )
 
 
+@pytest.mark.slow
 def test_the_recipe_of_the_page_works_in_a_process_without_p2pftl(
     pictures: Path, tmp_path: Path
 ) -> None:

@@ -22,6 +22,7 @@ from p2pftl.learning.transfer import FedRep, Full, GradualUnfreezing, Head, Tran
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
 from tests.learning.blobs import blobs
+from tests.runs import keep_fast
 
 prepare_torch()
 COHORT = blobs(21)
@@ -88,7 +89,7 @@ def test_a_feature_depends_on_its_image_alone_not_on_place_or_company(
             assert part.is_contiguous() or part.is_contiguous(memory_format=torch.channels_last)
 
 
-@pytest.mark.parametrize("name", BACKBONES)
+@pytest.mark.parametrize("name", keep_fast(BACKBONES, "compact", "squeezenet1_1"))
 def test_kept_features_cannot_be_told_from_the_network_s_own_at_any_depth(
     models: dict[str, Model], name: str
 ) -> None:
@@ -116,7 +117,9 @@ def test_kept_features_cannot_be_told_from_the_network_s_own_at_any_depth(
 @pytest.mark.parametrize(
     "policy", [Head(), GradualUnfreezing(every=1), FedRep(head_epochs=2)], ids=str
 )
-@pytest.mark.parametrize("name", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
+@pytest.mark.parametrize(
+    "name", keep_fast(["compact", "squeezenet1_1_linear", "mobilenet_v3_small"], "compact")
+)
 def test_local_training_gives_the_same_bytes_with_and_without_what_was_kept(
     models: dict[str, Model], name: str, policy: Transfer
 ) -> None:

@@ -25,7 +25,7 @@ from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.world.incidents import Crash, Join, Leave, Outage
 from p2pftl.world.links import Link
-from tests.runs import STORM, finished, here, write_scenario
+from tests.runs import STORM, finished, here, keep_fast, write_scenario
 from tests.toys import Outcome, Toy, Validated, make_outcome, play, toy
 
 STOP = StopSection("accuracy", patience=4, min_delta=0.001)
@@ -110,9 +110,18 @@ def play_with_stop(
             history.commit(Checkpoint(target, files, conductor.save_state()))
 
 
-@pytest.mark.parametrize("pace", [Synchronous(4.0), Asynchronous()], ids=["lockstep", "free"])
+@pytest.mark.parametrize(
+    ("steps", "shuffle"),
+    [
+        (40, 1),
+        *(pytest.param(*case, marks=pytest.mark.slow) for case in ((None, 1), (7, 2), (40, None))),
+    ],
+)
+@pytest.mark.parametrize(
+    "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
+)
 def test_it_ends_like_a_shorter_run_wherever_it_runs(
-    pace: Synchronous | Asynchronous, tmp_path: Path
+    pace: Synchronous | Asynchronous, steps: int | None, shuffle: int | None, tmp_path: Path
 ) -> None:
     run = make_toy(pace)
     stopped = play_with_stop(run, tmp_path / "stopped")
@@ -126,11 +135,10 @@ def test_it_ends_like_a_shorter_run_wherever_it_runs(
     assert stopped.events == shorter.events
     assert stopped.digest == shorter.digest
 
-    for steps, shuffle in ((None, 1), (7, 2), (40, None)):
-        other = play_with_stop(run, tmp_path / f"{steps}", steps=steps, shuffle=shuffle)
-        assert other.of(StoppedEarly) == [early_end]
-        other.events.remove(early_end)
-        assert other.digest == stopped.digest
+    other = play_with_stop(run, tmp_path / "other", steps=steps, shuffle=shuffle)
+    assert other.of(StoppedEarly) == [early_end]
+    other.events.remove(early_end)
+    assert other.digest == stopped.digest
 
 
 def test_it_waits_as_many_evaluations_as_patience_says(tmp_path: Path) -> None:

@@ -281,13 +281,14 @@ def test_a_folder_of_its_own_is_found_when_none_is_named(
 # ---------------------------------------------------------------------- the cluster
 
 
-def unreachable(file: Path, address: str) -> str:
+def unreachable(file: Path, address: str, code: str = "E604") -> str:
     started = time.monotonic()
     result = CliRunner().invoke(
         app, ["run", str(file), "--address", address, "--out", str(file.parent / "out")]
     )
     assert time.monotonic() - started < 5
     assert result.exit_code == 2
+    assert code in result.stderr
     assert not (file.parent / "out").exists()
     return result.stderr
 

@@ -85,8 +85,8 @@ def stop_at(
 
 
 MOMENTS = [
-    pytest.param("local", "local", signal.SIGKILL, 0.3, marks=pytest.mark.slow),
-    ("ray", "local", signal.SIGKILL, 0.6),
+    ("local", "local", signal.SIGKILL, 0.6),
+    pytest.param("ray", "local", signal.SIGKILL, 0.6, marks=pytest.mark.slow),
     pytest.param("local", "ray", signal.SIGINT, 0.8, marks=pytest.mark.slow),
 ]
 DRAWN = np.random.default_rng(18).uniform(size=30)
@@ -124,7 +124,10 @@ def test_a_run_stopped_at_any_moment_continues_to_the_same_result(
         assert list((out / STATE_FOLDER).glob("checkpoint-*/contents.state"))
     shutil.rmtree(short)
     short.mkdir()
-    resumed = finished(scenario, "--resume", "--executor", then, out=out, temporary=short)
+    if first == then == "local":
+        resumed = here(scenario, "--resume", out=out)
+    else:
+        resumed = finished(scenario, "--resume", "--executor", then, out=out, temporary=short)
     assert resumed.code == undisturbed.code, resumed.out
     assert resumed.digest == undisturbed.digest
     assert resumed.models == undisturbed.models
@@ -298,6 +301,7 @@ def test_a_checkpoint_of_another_version_is_not_overwritten(
 # ---------------------------------------------------------------------- no room, no time
 
 
+@pytest.mark.slow
 def test_a_full_disk_ends_a_run_with_what_was_saved_and_it_continues(
     short_run: Ran, tmp_path: Path
 ) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
@@ -176,6 +177,7 @@ def test_the_resolved_scenario_runs_the_same(first: Ran, storm: Path) -> None:
     assert load_scenario(first.folder / "scenario.yaml", []) == load_scenario(storm, [])
 
 
+@pytest.mark.slow
 def test_the_same_scenario_gives_the_same_digest_and_model_bytes(
     first: Ran, storm: Path, place: Path
 ) -> None:
@@ -184,9 +186,13 @@ def test_the_same_scenario_gives_the_same_digest_and_model_bytes(
     assert again.out.splitlines()[-2] == f"digest {first.digest}"
     assert again.models == first.models
     assert again.summary["consensus_distance"] == first.summary["consensus_distance"]
-    other = here(storm, "--set", "local_baseline=false", "--seed", "4", out=place / "other")
-    assert other.digest != first.digest
-    assert other.models != first.models
+
+
+def test_another_seed_gives_another_digest_and_other_models(tmp_path: Path) -> None:
+    file = write_scenario(tmp_path, TINY, rounds=1, data=sources(tmp_path)["npz"])
+    one, other = (here(file, "--seed", seed, out=tmp_path / seed) for seed in ("3", "4"))
+    assert one.digest != other.digest
+    assert one.parameters != other.parameters
 
 
 class Links(HTMLParser):
@@ -261,7 +267,8 @@ def test_the_local_baseline_runs_in_the_same_actors(on_ray: Ran) -> None:
     actors = [line for line in on_ray.commands if line.startswith("ray::WorkerActor")]
     started = [int(count) for count in re.findall(r"starting (\d+) actors?", on_ray.out)]
     assert len(started) == 2
-    assert len(actors) == started[0] + len(on_ray.of(facts.Revived))
+    baseline = replace(on_ray, folder=on_ray.folder / "local_baseline")
+    assert len(actors) == started[0] + len(on_ray.of(facts.Revived) + baseline.of(facts.Revived))
 
 
 @pytest.mark.ray

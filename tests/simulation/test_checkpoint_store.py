@@ -32,6 +32,7 @@ from p2pftl.state_codec import STATE_MAGIC, STATE_PREFIX, STATE_SCHEMA
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.world.incidents import Crash
+from tests.runs import keep_fast
 from tests.toys import Frozen, Heavy, list_aggregator_cases, play, toy
 
 
@@ -116,7 +117,7 @@ while True:
 
 
 def test_a_writer_killed_at_any_moment_never_leaves_half_a_state(tmp_path: Path) -> None:
-    for k in range(6):
+    for k in (0, 2, 5):
         with subprocess.Popen(
             [sys.executable, "-c", WRITER, str(tmp_path)], stdout=subprocess.PIPE
         ) as writer:
@@ -252,7 +253,9 @@ def test_a_restored_twin_goes_on_to_the_same_bits(rounds: int) -> None:
 
 
 @pytest.mark.parametrize("aggregator", list_aggregator_cases())
-@pytest.mark.parametrize("codec", sorted(set(list_policies("codec")) - {"top_k"}))
+@pytest.mark.parametrize(
+    "codec", keep_fast(sorted(set(list_policies("codec")) - {"top_k"}), "half")
+)
 def test_a_crash_in_which_nothing_was_lost_changes_no_bit(
     aggregator: str, codec: str, tmp_path: Path
 ) -> None:

@@ -34,6 +34,7 @@ from p2pftl.world.links import Link
 from p2pftl.world.topologies import Complete, Ring, Star
 from p2pftl.world.topologies import Epidemic as EpidemicGraph
 from tests.history import check_history
+from tests.runs import keep_fast
 from tests.toys import Toy, conduct, play, storm, toy
 
 PACES = pytest.mark.parametrize(
@@ -102,7 +103,7 @@ class Frail(LocalExecutor):
 
 
 @PACES
-@pytest.mark.parametrize("shuffle", [None, 0, 1, 2])
+@pytest.mark.parametrize("shuffle", keep_fast([None, 0, 1, 2], 0))
 def test_no_message_ever_arrives_in_its_receivers_past(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
@@ -195,7 +196,7 @@ def test_events_leave_as_soon_as_nothing_earlier_can_come(pace: Any, tmp_path: P
 
 
 @PACES
-@pytest.mark.parametrize("after", [1, 7, 40, 90])
+@pytest.mark.parametrize("after", keep_fast([1, 7, 40, 90], 40))
 def test_an_interrupted_run_told_the_beginning_of_the_whole_one(
     pace: Any, after: int, tmp_path: Path
 ) -> None:
@@ -308,7 +309,7 @@ def test_a_twin_that_is_done_does_not_crash(tmp_path: Path) -> None:
 
 
 @PACES
-@pytest.mark.parametrize("shuffle", range(4))
+@pytest.mark.parametrize("shuffle", keep_fast(range(4), 0))
 def test_who_dies_is_revived_and_the_run_is_degraded(
     pace: Any, shuffle: int, tmp_path: Path
 ) -> None:
@@ -411,7 +412,7 @@ def test_a_loss_is_told_even_if_an_incident_was_due_between_the_others_end_and_i
 
 
 @PACES
-@pytest.mark.parametrize("shuffle", [None, 0])
+@pytest.mark.parametrize("shuffle", keep_fast([None, 0], 0))
 def test_who_is_far_ahead_waits_when_too_many_events_are_held_back(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
@@ -452,7 +453,7 @@ def test_who_is_far_ahead_waits_when_too_many_events_are_held_back(
 
 
 @PACES
-@pytest.mark.parametrize("shape", ["ring", "epidemic"])
+@pytest.mark.parametrize("shape", keep_fast(["ring", "epidemic"], "ring"))
 def test_the_work_per_event_does_not_grow_with_the_number_of_twins(
     pace: Any, shape: str, tmp_path: Path
 ) -> None:

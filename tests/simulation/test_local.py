@@ -17,6 +17,7 @@ from p2pftl.strategies.mixing import Uniform
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import AllNeighbours, Epidemic, RandomNeighbours
 from p2pftl.world.topology import CLOUD
+from tests.runs import keep_fast
 from tests.toys import Heavy, play, storm, toy
 
 RUNS: dict[str, dict[str, Any]] = {
@@ -49,13 +50,13 @@ RUNS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("policies", RUNS.values(), ids=RUNS)
+@pytest.mark.parametrize("seeds", keep_fast([range(1), range(1, 10)], range(1)), ids=str)
 def test_shuffled_answers_and_deliveries_change_neither_events_nor_models(
-    policies: dict[str, Any], tmp_path: Path
+    policies: dict[str, Any], seeds: range, tmp_path: Path
 ) -> None:
     run = storm(**policies)
     digest = play(run, tmp_path).digest
-    assert digest == play(run, tmp_path).digest
-    assert {play(run, tmp_path, shuffle=seed).digest for seed in range(10)} == {digest}
+    assert {play(run, tmp_path, shuffle=seed).digest for seed in seeds} == {digest}
 
 
 def test_another_seed_is_another_run(tmp_path: Path) -> None:

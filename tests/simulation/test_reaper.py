@@ -107,14 +107,14 @@ def test_the_runs_of_a_comparison_that_is_killed_end_too(
 
 
 MOMENTS = [
-    ("round 2/400", ()),
     ("round 2/400", ("--executor", "local")),
-    pytest.param("starting Ray", (), marks=pytest.mark.slow),
-    pytest.param("importing torch", (), marks=pytest.mark.slow),
+    *(
+        pytest.param(moment, (), marks=[pytest.mark.slow, pytest.mark.ray])
+        for moment in ("starting Ray", "importing torch", "round 2/400")
+    ),
 ]
 
 
-@pytest.mark.ray
 @pytest.mark.parametrize(("moment", "arguments"), MOMENTS)
 def test_nothing_is_left_of_a_run_that_is_killed(
     moment: str, arguments: tuple[str, ...], tmp_path: Path, short: Path, synthetic_cache: Path

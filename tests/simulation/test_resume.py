@@ -18,6 +18,7 @@ from p2pftl.strategies.codecs import TopK
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import Epidemic
 from tests.protocol.test_device_link import UPGRADED, felt, ward
+from tests.runs import keep_fast
 from tests.toys import Outcome, Toy, Validated, make_outcome, play, storm
 
 POLICIES: Mapping[str, Mapping[str, Any]] = {
@@ -57,7 +58,7 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
     return make_outcome(events, conductor)
 
 
-@pytest.mark.parametrize("steps", [3, 17, 50])
+@pytest.mark.parametrize("steps", keep_fast([3, 17, 50], 17))
 @pytest.mark.parametrize("policy", POLICIES)
 def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_path: Path) -> None:
     run = storm(**POLICIES[policy])
@@ -70,7 +71,11 @@ def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_
 
 @pytest.mark.parametrize(
     "run",
-    [felt(), felt(mirror=ward(arrivals=None, troubles=UPGRADED)), felt(pace=Asynchronous())],
+    [
+        felt(),
+        pytest.param(felt(mirror=ward(arrivals=None, troubles=UPGRADED)), marks=pytest.mark.slow),
+        pytest.param(felt(pace=Asynchronous()), marks=pytest.mark.slow),
+    ],
     ids=["repaired", "upgraded", "asynchronous"],
 )
 def test_devices_and_arriving_studies_continue_too(run: Toy, tmp_path: Path) -> None:

@@ -100,12 +100,23 @@ def test_a_step_on_the_flat_vector_moves_the_network_and_gradients_land_in_the_f
     model.freeze()
 
 
-@pytest.mark.parametrize("precision", ["fp32", "bf16"])
-@pytest.mark.parametrize("spec", SPECS, ids=called)
+@pytest.mark.parametrize(
+    ("spec", "precision"),
+    [
+        pytest.param(
+            spec,
+            precision,
+            id=f"{called(spec)}-{precision}",
+            marks=pytest.mark.slow if precision == "bf16" and spec.backbone != "compact" else (),
+        )
+        for spec in SPECS
+        for precision in ("fp32", "bf16")
+    ],
+)
 def test_it_does_not_matter_where_the_network_is_cut(spec: ModelSpec, precision: Precision) -> None:
     model = Model(spec, 3, 5, Compute(precision, "cpu"))
     model.flat += 0.01  # or adapters would do nothing
-    images = torch.rand(3, 1, 64, 64, generator=torch.Generator().manual_seed(0))
+    images = torch.rand(2, 1, 64, 64, generator=torch.Generator().manual_seed(0))
     with torch.no_grad():
         whole = model(images)
         for depth in range(1, model.layout.depth):

@@ -28,6 +28,7 @@ from p2pftl.world.incidents import Crash
 from p2pftl.world.topologies import Complete
 from tests.history import check_history
 from tests.learning.blobs import blobs
+from tests.runs import keep_fast
 from tests.toys import Toy, play, toy
 
 prepare_torch()
@@ -81,7 +82,7 @@ def make_distilling_run(
 @pytest.mark.parametrize(
     "knowledge", [Mutual(), Mutual(keep="own"), Distil(), Distil(features=1), Similar()], ids=repr
 )
-@pytest.mark.parametrize("transfer", [Full(), Head()], ids=repr)
+@pytest.mark.parametrize("transfer", keep_fast([Full(), Head()], Head()), ids=repr)
 def test_a_run_is_the_same_whatever_the_order_and_every_twin_learns_from_the_others(
     knowledge: DistillationPolicy, transfer: Transfer, tmp_path: Path
 ) -> None:

@@ -32,7 +32,7 @@ from p2pftl.world.incidents import Crash
 from p2pftl.world.topologies import Complete
 from tests.history import check_history
 from tests.runner.end_to_end.test_distillation import MATE, MODEL, NAMES, Teach
-from tests.runs import Ran, finished, here, write_scenario
+from tests.runs import Ran, finished, here, keep_fast, write_scenario
 from tests.toys import Toy, Wire, conduct, play, toy
 
 prepare_torch()
@@ -76,7 +76,7 @@ EXTENSIONS: dict[str, Any] = {
 }
 
 
-@pytest.mark.parametrize("what", EXTENSIONS)
+@pytest.mark.parametrize("what", keep_fast(EXTENSIONS, "share_model"))
 def test_a_run_with_entries_behind_the_model_is_the_same_whatever_the_order(
     what: str, tmp_path: Path
 ) -> None:
@@ -96,7 +96,7 @@ def wired(run: Toy, folder: Path) -> list[Envelope]:
     return executor.messages
 
 
-@pytest.mark.parametrize("transfer", [Full(), Head()], ids=repr)
+@pytest.mark.parametrize("transfer", keep_fast([Full(), Head()], Full()), ids=repr)
 def test_no_message_holds_any_entry_of_a_private_model(transfer: Transfer, tmp_path: Path) -> None:
     run = behind(Proxy(), transfer, **PROXYFL)
     layout = extend_layout(MODEL.layout, ModelSpec(), Proxy())
@@ -115,7 +115,7 @@ def test_no_message_holds_any_entry_of_a_private_model(transfer: Transfer, tmp_p
 
 def test_the_values_on_the_wire_are_the_proxys_and_not_the_private_ones(tmp_path: Path) -> None:
     """The first messages, against local training that made them."""
-    run = behind(Proxy(), **PROXYFL)
+    run = behind(Proxy(), rounds=1, **PROXYFL)
     for message in wired(run, tmp_path)[:4]:
         assert message.payload is not None
         task = Extended(Proxy())(message.sender, 1, 0.0)
@@ -130,6 +130,7 @@ def test_the_values_on_the_wire_are_the_proxys_and_not_the_private_ones(tmp_path
         )
 
 
+@pytest.mark.slow
 def test_proxies_form_a_permutation_each_round_and_one_visits_m_twins_in_m_rounds(
     tmp_path: Path,
 ) -> None:

@@ -235,6 +235,7 @@ def test_a_source_that_is_not_simply_done_ends_the_run_with_its_code(place: Path
     assert not (ended.folder / "source").exists()
 
 
+@pytest.mark.slow
 def test_ctrl_c_in_the_source_ends_all(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -46,6 +46,7 @@ def test_a_token_is_chosen_only_where_ray_cannot_write_one(
     assert len(os.environ["RAY_AUTH_TOKEN"]) == 64
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_a_run_needs_neither_a_home_nor_plain_letters(
     tmp_path: Path, short: Path, synthetic_cache: Path

@@ -38,6 +38,7 @@ from p2pftl.world.incidents import Crash
 from p2pftl.world.links import Link
 from p2pftl.world.topologies import Ring
 from p2pftl.world.world import World
+from tests.runs import keep_fast
 from tests.toys import Large, Leaky, Mortal, Pull, Toy, conduct, make_outcome, play, storm, toy
 
 pytestmark = pytest.mark.ray
@@ -100,18 +101,21 @@ def killer(
     [pytest.param(apart, 9, marks=pytest.mark.slow), (packed, 4)],
     ids=["one actor each", "packed"],
 )
+@pytest.mark.parametrize(
+    "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
+)
 def test_events_and_models_are_those_of_one_process(
+    pace: Any,
     executor: RayExecutor,
     crews: Callable[[Toy], list[tuple[str, ...]]],
     processes: int,
     tmp_path: Path,
 ) -> None:
-    for k, pace in enumerate((Synchronous(4.0), Asynchronous())):
-        run = storm(pace=pace)
-        outcome = conduct(run, executor, tmp_path / str(k), crews=crews(run))
-        assert outcome.digest == play(run, tmp_path / "local").digest
-        assert not outcome.degraded
-        assert len({executor.process(name) for name in run.names} - {os.getpid()}) == processes
+    run = storm(pace=pace)
+    outcome = conduct(run, executor, tmp_path / "ray", crews=crews(run))
+    assert outcome.digest == play(run, tmp_path / "local").digest
+    assert not outcome.degraded
+    assert len({executor.process(name) for name in run.names} - {os.getpid()}) == processes
 
 
 def test_the_dashboard_answers_at_its_address(executor: RayExecutor) -> None:
@@ -119,6 +123,7 @@ def test_the_dashboard_answers_at_its_address(executor: RayExecutor) -> None:
         assert "Ray Dashboard" in page.read().decode()
 
 
+@pytest.mark.slow
 def test_processes_that_were_warmed_up_are_those_that_run(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
@@ -134,6 +139,7 @@ def test_processes_that_were_warmed_up_are_those_that_run(
     assert [executor.process(name) for name in run.names] == before
 
 
+@pytest.mark.slow
 def test_an_actor_knows_classes_of_a_file_that_is_not_there(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
@@ -175,6 +181,7 @@ def test_an_actor_gets_only_its_own_private_keys_and_encrypted_messages_give_the
     assert outcome.of(events.TwinDone) == play(run, tmp_path / "local").of(events.TwinDone)
 
 
+@pytest.mark.slow
 def test_large_messages_survive_the_scripted_crash_of_their_sender(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
@@ -194,7 +201,10 @@ def test_large_messages_survive_the_scripted_crash_of_their_sender(
 
 @pytest.mark.parametrize(
     ("pace", "names"),
-    [(Synchronous(4.0), ["ct-03"]), (Asynchronous(), ["ct-02", "ct-03"])],
+    [
+        (Synchronous(4.0), ["ct-03"]),
+        pytest.param(Asynchronous(), ["ct-02", "ct-03"], marks=pytest.mark.slow),
+    ],
     ids=["one, synchronous", "two, asynchronous"],
 )
 def test_who_is_killed_unasked_is_revived_and_the_run_is_degraded(
@@ -249,6 +259,7 @@ def test_the_model_of_a_twin_that_died_after_its_end_is_its_last_saved_one(
         assert (executor.vector(name) == expected[name]).all()
 
 
+@pytest.mark.slow
 def test_a_process_that_dies_while_the_run_is_saved_is_revived(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
@@ -294,11 +305,12 @@ def test_an_error_inside_an_actor_names_the_twin_and_the_place_and_nothing_of_th
     assert caught.value.__cause__ is None
 
 
+@pytest.mark.slow
 def test_a_question_that_fails_or_kills_its_process_is_one_error(executor: RayExecutor) -> None:
     executor.start_torch_import([("ct-01",)])
-    with pytest.raises(P2pftlError, match="E700 .*ValueError"):
+    with pytest.raises(P2pftlError, match=r"E700 .*ValueError"):
         executor.run_with_torch(partial(int, "DOE"))
-    with pytest.raises(UsageError, match="E610 .*ct-01 .*torch"):
+    with pytest.raises(UsageError, match=r"E610 .*ct-01 .*torch"):
         executor.run_with_torch(Stillborn(toy(FOUR)).ask)
 
 
@@ -307,7 +319,7 @@ def test_a_process_that_dies_whenever_it_starts_is_e610(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = Stillborn(toy(FOUR))
-    with pytest.raises(UsageError, match="E610 .*ct-03 .*studies, 3 times"):
+    with pytest.raises(UsageError, match=r"E610 .*ct-03 .*studies, 3 times"):
         conduct(run, executor, tmp_path, crews=apart(run.toy))  # type: ignore[arg-type]
 
 
@@ -326,6 +338,7 @@ def test_a_process_that_dies_while_it_starts_is_started_again(
     assert not outcome.degraded
 
 
+@pytest.mark.slow
 def test_a_process_that_is_frozen_is_ended_named_and_revived_and_a_long_training_is_not(
     executor: RayExecutor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -189,6 +189,7 @@ def test_boxes_move_with_their_image() -> None:
     assert len(shift_image(image, there, 5, -2)[1].boxes) == 0
 
 
+@pytest.mark.slow
 def test_squares_are_found_after_a_few_steps(model: Detector, start: np.ndarray) -> None:
     cohorts = {"train": squares(24), "validation": squares(12, seed=1)}
     recipe = Recipe(optimizer="adam", lr=3e-3, batch=4, epochs=12, flip=True)

@@ -61,7 +61,9 @@ def teacher() -> Vector:
     return task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
 
 
-@pytest.mark.parametrize("knowledge", [GCML(), Distil()], ids=type)
+@pytest.mark.parametrize(
+    "knowledge", [GCML(), pytest.param(Distil(), marks=pytest.mark.slow)], ids=type
+)
 def test_a_structure_that_a_twin_has_not_contoured_is_learned_from_a_neighbour(
     knowledge: DistillationPolicy, teacher: Vector
 ) -> None:
@@ -75,7 +77,9 @@ def test_a_structure_that_a_twin_has_not_contoured_is_learned_from_a_neighbour(
     assert alone < 0.3 < 0.6 < taught
 
 
-@pytest.mark.parametrize("knowledge", [GCML(mutual=True), Mutual()], ids=type)
+@pytest.mark.parametrize(
+    "knowledge", [pytest.param(GCML(mutual=True), marks=pytest.mark.slow), Mutual()], ids=type
+)
 def test_the_received_model_learns_too(knowledge: DistillationPolicy, teacher: Vector) -> None:
     task = build((True, True), knowledge)
     teachers = [Teacher("ct-02", teacher, 1.0, 8)]

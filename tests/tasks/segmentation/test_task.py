@@ -148,5 +148,5 @@ def test_weights_of_another_network_are_refused_by_the_name_of_this_one(tmp_path
     save_file(build().layout.unflatten(build().initial_parameters()), file)
     data = DataShape(STRUCTURES, 32, ModelSpec(weights=str(file)))
     assert Segmentation().get_layout(data) == build().layout
-    with pytest.raises(ScenarioError, match="E127.*U-Net in 2 .*shape"):
+    with pytest.raises(ScenarioError, match=r"E127.*U-Net in 2 .*shape"):
         Segmentation(width=16).get_layout(data)
