@@ -219,7 +219,7 @@ def test_nothing_of_a_patient_comes_out_of_a_local_run(
     studies, table, words = ward
     ran = here(scenario(tmp_path, studies, table), out=tmp_path / "out")
     assert ran.code == 0, ran.err
-    check_clean(everything(ran.folder) | {"screen": (ran.out + ran.err).encode()}, words)
+    check_clean(everything(ran.folder) | {"terminal": (ran.out + ran.err).encode()}, words)
 
 
 def test_a_broken_file_is_refused_without_naming_it(
@@ -237,7 +237,7 @@ def test_a_broken_file_is_refused_without_naming_it(
     assert ended.returncode == 2
     assert "E31" in ended.stderr
     assert "Traceback" not in ended.stderr
-    assert leaks({"screen": (ended.stdout + ended.stderr).encode()}, words) == []
+    assert leaks({"terminal": (ended.stdout + ended.stderr).encode()}, words) == []
     assert not (tmp_path / "out").exists()
 
 
@@ -279,7 +279,7 @@ def test_nothing_of_a_patient_comes_out_of_a_run_on_ray_that_goes_wrong(
     ran, meanwhile = killed
     assert any(name.endswith("raylet.out") for name in meanwhile)
     assert any(name.endswith(".state") for name in meanwhile)
-    check_clean(everything(ran.folder) | meanwhile | {"screen": ran.out.encode()}, ward[2])
+    check_clean(everything(ran.folder) | meanwhile | {"terminal": ran.out.encode()}, ward[2])
 
 
 @pytest.mark.slow
@@ -311,7 +311,7 @@ def check_clean(content: dict[str, bytes], words: list[str]) -> None:
         "events.msgpack",
         "summary.json",
         "report.html",
-        "screen",
+        "terminal",
         f"models/{TWIN}.safetensors",
     ):
         assert f"{TWIN} as raw in {place}" in told

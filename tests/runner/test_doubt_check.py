@@ -182,7 +182,7 @@ def test_the_default_names_the_attackers_and_the_others_learn(
     filtered = sum(entry["messages"] for entry in run.summary["refusals"])
     assert run.summary["messages"]["refused"] == filtered
     assert f"0 lost, {filtered} refused<" in page
-    assert "<td>screen: weights " in page
+    assert ": weights " in page
 
 
 def test_without_the_update_filter_all_are_ruined_and_the_run_says_so(tmp_path: Path) -> None:

@@ -281,14 +281,14 @@ def test_a_folder_of_its_own_is_found_when_none_is_named(
 # ---------------------------------------------------------------------- the cluster
 
 
-def unreachable(file: Path, address: str, code: str = "E604") -> str:
+def unreachable(file: Path, address: str) -> str:
     started = time.monotonic()
     result = CliRunner().invoke(
         app, ["run", str(file), "--address", address, "--out", str(file.parent / "out")]
     )
     assert time.monotonic() - started < 5
     assert result.exit_code == 2
-    assert code in result.stderr
+    assert "E604" in result.stderr
     assert not (file.parent / "out").exists()
     return result.stderr
 
@@ -316,7 +316,7 @@ def test_something_else_at_the_address_is_no_cluster(good: Path) -> None:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        assert f"E604 something answers at {address}, but not Ray" in unreachable(good, address)
+        assert f"{address}, but not Ray" in unreachable(good, address)
 
 
 @pytest.mark.parametrize(

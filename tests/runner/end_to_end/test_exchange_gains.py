@@ -185,7 +185,7 @@ def test_the_weights_of_a_record_are_those_of_the_merge(
         assert not {entry["sender"] for entry in event.decisions} & set(merge.missing)
         assert all(entry["accepted"] == (not entry["reason"]) for entry in event.decisions)
     assert not any(event.weights for event in merged.values()), (
-        "every merge of anything is in the ledger"
+        "every merge of anything is recorded"
     )
 
 

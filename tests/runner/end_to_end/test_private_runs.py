@@ -150,7 +150,7 @@ def test_a_task_with_local_training_of_its_own_is_refused(
 def test_patients_never_choose_among_the_models_of_a_cloud(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consistency, "find_privacy_leaks", lambda _: ())  # a cloud that lies
+    monkeypatch.setattr(consistency, "find_privacy_leaks", lambda _: ())  # a malicious cloud
     splits, score = set(), ClassificationTask.score
     monkeypatch.setattr(ClassificationTask, "score", lambda *a: splits.add(a[2]) or score(*a))
     assert run(tmp_path, cloud="ifca", partners="none", rounds=2).of(CloudMerged)
@@ -158,7 +158,7 @@ def test_patients_never_choose_among_the_models_of_a_cloud(
 
 
 SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}
-PHANTOM = {"use": "synthetic_ct", "patients": 10, "slices": 2}
+SYNTHETIC = {"use": "synthetic_ct", "patients": 10, "slices": 2}
 TASKS: dict[str, dict[str, Any]] = {
     "multilabel": {"task": "multilabel", "data": SLICES, "transfer": "head"},
     "regression": {
@@ -173,11 +173,11 @@ TASKS: dict[str, dict[str, Any]] = {
         "task": {"use": "detection", "stages": 1, "proposals": 16, "sampled": 16},
         "data": {"use": "synthetic_boxes", "patients": 10, "slices": 1, "size": 128},
     },
-    "masked images": {"task": "masked_images", "data": PHANTOM},
-    "universal": {"task": "universal", "data": PHANTOM, "transfer": "fedper"},
-    "own task": {"task": "own_task:TissueShare", "data": PHANTOM},
+    "masked images": {"task": "masked_images", "data": SYNTHETIC},
+    "universal": {"task": "universal", "data": SYNTHETIC, "transfer": "fedper"},
+    "own task": {"task": "own_task:TissueShare", "data": SYNTHETIC},
     "own functions": {
-        "data": PHANTOM,
+        "data": SYNTHETIC,
         "transfer": "fedrep",
         "privacy": {"noise": 1, "unit": "image"},
         "training": {

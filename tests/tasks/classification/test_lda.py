@@ -82,7 +82,7 @@ def test_of_a_class_with_too_few_images_nothing_is_told() -> None:
     assert get_class_counts(said, 3).tolist()[2] == 0
 
 
-# ---------------------------------------------------------------------- the discriminant
+# ---------------------------------------------------------------------- the LDA head
 
 
 def test_the_discriminant_is_that_of_the_textbook() -> None:

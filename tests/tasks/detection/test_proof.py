@@ -11,7 +11,7 @@ from tests.tasks.detection.proof import CASCADE, CONTROLS, Trial, compared, rise
 def test_the_second_stage_is_handed_better_boxes_than_the_first(tmp_path: Path) -> None:
     """Cai and Vasconcelos 2018: the overlap of stage inputs rises on trained weights.
 
-    Phantom nodules, 64 slices to learn from.
+    Synthetic nodules, 64 slices to learn from.
     """
     name = next(iter(CONTROLS))
     scores = compared(1, Trial(train=32, test=16, epochs=(8, 2)), str(tmp_path), {name: CASCADE})
