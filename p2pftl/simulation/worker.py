@@ -76,7 +76,7 @@ class Worker:
         self.short_training_time = short_training_time
         self.members: dict[str, Participant] = {}
         self._unsaved: dict[str, int] = {}
-        # fits that are not computed yet: virtual time of their end, by participant
+        # trainings that are not computed yet: virtual time of their end, by participant
         self._started_trainings: dict[str, float] = {}
         self._training_times: dict[str, float] = {}  # seconds of the last one, by participant
 

@@ -25,7 +25,7 @@ Cuts = tuple[tuple[str, ...], ...]
 
 @dataclass(frozen=True)
 class BackboneCuts:
-    """Where a torchvision classifier is cut into parts.
+    """Layers at which a torchvision classifier is cut into parts.
 
     Attributes:
         cuts: modules of each part; the parts end at strides 4, 8, 16 ...

@@ -39,7 +39,7 @@ class Domain:
 class EncoderProbe:
     """Compares an encoder with the initial one on a twin's images, by linear probes.
 
-    Apart from a twin's own classification fit, nothing else uses labels.
+    Apart from a twin's own supervised training, nothing else uses labels.
 
     Attributes:
         model: network for the computation, with decoder or head; its parameters are overwritten
