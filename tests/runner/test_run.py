@@ -90,8 +90,8 @@ def temporary(place: Path) -> Iterator[Path]:
 def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
     assert (first.code, first.err) == (0, "")
     assert sorted(path.name for path in first.folder.iterdir()) == [
-        "local_baseline",
         "events.msgpack",
+        "local_baseline",
         "models",
         "previews",
         "report.html",

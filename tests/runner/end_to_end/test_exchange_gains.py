@@ -46,7 +46,7 @@ class Aim(Pull):
         )
         return -common if self.name == BAD else common
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
     ) -> LocalTrainingResult:
         moved = (vector + self.rate * (self.goal - vector)).astype(np.float32)
@@ -63,7 +63,7 @@ class Aim(Pull):
 class Taught(Aim):
     """Its training loss is how many it was taught by."""
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
@@ -71,7 +71,9 @@ class Taught(Aim):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        return replace(super().fit(vector, round, data, optimizer_state), loss=float(len(teachers)))
+        return replace(
+            super().train_locally(vector, round, data, optimizer_state), loss=float(len(teachers))
+        )
 
 
 @dataclass(frozen=True)

@@ -142,7 +142,7 @@ def test_what_the_noise_does_not_cover_is_refused(
 def test_a_task_with_local_training_of_its_own_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ClassificationTask, "training", lambda *_: None)
+    monkeypatch.setattr(ClassificationTask, "train_locally", lambda *_: None)
     ran = run(tmp_path)
     assert (ran.code, ran.err[:4]) == (2, "E166")
 
