@@ -21,7 +21,7 @@ from p2pftl.results import record
 from p2pftl.rng import make_generator
 from p2pftl.scenario.load import load_scenario
 from tests.data import ct_file
-from tests.runs import STORM, Ran, finished, here, write_scenario
+from tests.runs import STORM, Ran, finished, here, keep_fast, write_scenario
 
 KEYS = {
     "name",
@@ -335,7 +335,9 @@ FAMILIES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize(
+    "family", keep_fast(FAMILIES, "push-sum", "asynchronous", "gradual", "fedrep", "fedprox")
+)
 def test_every_family_of_policies_runs_to_its_end(
     family: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:

@@ -98,6 +98,7 @@ def test_sigterm_in_the_rounds_of_a_run_on_ray(
         assert json.loads((run.out / "summary.json").read_text())["twins"]["ct-01"]["rounds"] >= 2
 
 
+@pytest.mark.slow
 def test_ctrl_c_in_a_terminal_during_a_local_run(
     tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:

@@ -107,7 +107,7 @@ def test_the_runs_of_a_comparison_that_is_killed_end_too(
 
 
 MOMENTS = [
-    ("round 2/400", ("--executor", "local")),
+    pytest.param("round 2/400", ("--executor", "local"), marks=pytest.mark.slow),
     *(
         pytest.param(moment, (), marks=[pytest.mark.slow, pytest.mark.ray])
         for moment in ("starting Ray", "importing torch", "round 2/400")

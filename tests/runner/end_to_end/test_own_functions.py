@@ -101,6 +101,7 @@ def test_what_is_wrong_is_said_by_the_plan(
     assert says in " ".join(result.output.split())
 
 
+@pytest.mark.slow
 def test_an_error_in_a_run_names_the_line_of_the_own_code(tmp_path: Path) -> None:
     code = CODE + "\n@metric\ndef late(truth, answers): return truth[10 ** 6]\n"
     (tmp_path / "mine.py").write_text(code)

@@ -66,6 +66,7 @@ def test_the_report_shows_structures_and_patients(run: Run) -> None:
     assert read_summary(run("again", local_baseline=True))["digest"] == summary["digest"]
 
 
+@pytest.mark.slow
 def test_structures_that_twins_contour_are_all_there_at_a_site_left_out(run: Run) -> None:
     data = {**BASE["data"], "patients": 12, "left_out_sites": ["north"]}
     mean = read_summary(run("north", data=data, rounds=1))["mean"]
@@ -87,9 +88,18 @@ def test_it_can_start_from_the_model_of_another_run(run: Run) -> None:
     "changes",
     [
         {"transfer": "fedper", "codec": "int8", "gate": {"use": "gain", "metric": "dice"}},
-        {"aggregator": "push_sum", "topology": {"use": "one_peer_exponential", "twins": 2}},
-        {"transfer": "gradual_unfreezing", "codec": {"use": "top_k", "share": 0.3}},
-        {"cloud": "fedavg", "incidents": [{"kind": "crash", "twin": "ct-01", "at": 0.15}]},
+        pytest.param(
+            {"aggregator": "push_sum", "topology": {"use": "one_peer_exponential", "twins": 2}},
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            {"transfer": "gradual_unfreezing", "codec": {"use": "top_k", "share": 0.3}},
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            {"cloud": "fedavg", "incidents": [{"kind": "crash", "twin": "ct-01", "at": 0.15}]},
+            marks=pytest.mark.slow,
+        ),
         {"task": {"use": "segmentation", "dimensions": 3, "patch": [8, 32, 32]}},
     ],
     ids=["gate", "push-sum", "top-k", "crash", "volumes"],
