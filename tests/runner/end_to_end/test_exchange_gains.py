@@ -210,7 +210,7 @@ def test_a_gain_is_what_the_loss_falls_by_if_that_update_alone_is_merged(tmp_pat
     outcome = play(made, tmp_path)
     fitted = {
         name: Aim(name, 1, 0.2)
-        .fit(Aim(name, 1, 0.2).initial_parameters(), 0, CurrentData(), None)
+        .train_locally(Aim(name, 1, 0.2).initial_parameters(), 0, CurrentData(), None)
         .vector
         for name in pair.names
     }
