@@ -295,16 +295,6 @@ def test_saving_does_not_wait_for_training(executor: RayExecutor, tmp_path: Path
     assert time.monotonic() - started_at < Sleepy.seconds / 2
 
 
-def test_an_error_inside_an_actor_names_the_twin_and_the_place_and_nothing_of_the_data(
-    executor: RayExecutor, tmp_path: Path
-) -> None:
-    run = toy(FOUR, rounds=2, task=Leaky)
-    with pytest.raises(P2pftlError, match=r"E700 ct-0\d .*ValueError at ") as caught:
-        conduct(run, executor, tmp_path, crews=apart(run))
-    assert "DOE" not in repr(caught.value)
-    assert caught.value.__cause__ is None
-
-
 @pytest.mark.slow
 def test_a_question_that_fails_or_kills_its_process_is_one_error(executor: RayExecutor) -> None:
     executor.start_torch_import([("ct-01",)])
@@ -363,6 +353,17 @@ def test_no_round_is_missing_before_a_revival(executor: RayExecutor, tmp_path: P
     assert revived.twin == "ct-01"
     assert set(range(revived.round)) <= set(rounds)
     assert rounds[-1] == 3
+
+
+def test_an_error_inside_an_actor_names_the_twin_and_the_place_and_nothing_of_the_data(
+    executor: RayExecutor, tmp_path: Path
+) -> None:
+    """Keep this test last: the other actors fail too, and would report that to the next start."""
+    run = toy(FOUR, rounds=2, task=Leaky)
+    with pytest.raises(P2pftlError, match=r"E700 ct-0\d .*ValueError at ") as caught:
+        conduct(run, executor, tmp_path, crews=apart(run))
+    assert "DOE" not in repr(caught.value)
+    assert caught.value.__cause__ is None
 
 
 @dataclass(frozen=True)
