@@ -1,5 +1,4 @@
-"""What layout and precision save: p2pftl's model in fp32 and bf16 against the same network as
-PyTorch makes it, and what bf16 costs.
+"""Measure speed and accuracy of fp32 and bf16 against the same network in plain PyTorch.
 
 Training step (SGD) and scoring of 32 images 64x64 in one thread. All ways take turns, the best turn
 of each counts. The accuracy is that on discs in noise, fp32 and bf16 with the same seeds; the floor
@@ -143,7 +142,9 @@ def discs(n: int, side: int, seed: int) -> Cohort:
 
 
 def accuracy(backbone: Backbone, seeds: int, epochs: int) -> list[dict[str, Any]]:
-    """One row per seed: accuracy in percent and AUROC after the same fit in either precision."""
+    """One row per seed: accuracy in percent and AUROC after the same local training in either
+    precision.
+    """
     rows = []
     for seed in range(seeds):
         train, test = discs(256, 32, 2 * seed), discs(1000, 32, 2 * seed + 1)

@@ -1,5 +1,4 @@
-"""Scale: the time of a round against the number of twins, and a thousand twins with a frozen
-squeezenet1_1.
+"""Measure round time against the number of twins, up to a thousand.
 
 Two series: M1 of the common workload (memory and seconds at N = 256), and `frozen`: squeezenet1_1
 of which the head is trained on 32 images per twin, epidemic gossip. The slope is that of log(time
@@ -59,7 +58,7 @@ def measure_point(series: str, twins: int, rounds: int, folder: Path) -> dict[st
 
 def _frozen(twins: int) -> dict[str, Any]:
     """Epidemic gossip: every twin sends to two others, drawn anew each round among eight
-    neighbours, or all of a small swarm.
+    neighbours, or all of a small federation.
     """
     return {**FROZEN, "topology": {"use": "regular", "k": min(8, twins - 1), "twins": twins}}
 

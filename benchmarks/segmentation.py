@@ -1,4 +1,4 @@
-"""A twin's fit to CT volumes beside a plain PyTorch loop with the same network and loss.
+"""Time local training on CT volumes against a plain PyTorch loop with the same network.
 
 Both take turns in this one process. The volumes are noise: time is measured, nothing is learnt.
 Volumes are segmented and scored by the same code in both cases, so that is left out.
@@ -51,7 +51,7 @@ def make_volumes(count: int, generator: np.random.Generator) -> VolumeCohort:
 
 
 def build_twin(volumes: VolumeCohort, steps: int) -> Callable[[int], None]:
-    """Return a function that fits a twin in a round."""
+    """Return a function that trains a twin in a round."""
     setup = TwinSetup(
         name="ct-01",
         data=DataShape(STRUCTURES, 0, ModelSpec()),

@@ -1,4 +1,4 @@
-"""p2pftl from Python: run a scenario, open a run, and take curves, models and figures out of it."""
+"""Python API: run a scenario, open a run, and get its curves, models and figures."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ class Run:
     def curves(self) -> DataFrame:
         """Every score: round (from 1), virtual_time (s), twin, split, metric, value.
 
-        `split` is train (the loss of a fit), validation or test.
+        `split` is train (the loss of local training), validation or test.
         """
         rows = []
         for _, event in record.read_events(self.path / record.EVENTS_FILE):

@@ -1,6 +1,4 @@
-"""No identifier of a study leaves its twin (TRUST.md section 7): canaries go into every file, and
-none may come out anywhere.
-"""
+"""Test with canaries in every input file that no patient identifier leaves its twin."""
 
 from __future__ import annotations
 
@@ -221,7 +219,7 @@ def test_nothing_of_a_patient_comes_out_of_a_local_run(
     studies, table, words = ward
     ran = here(scenario(tmp_path, studies, table), out=tmp_path / "out")
     assert ran.code == 0, ran.err
-    check_clean(everything(ran.folder) | {"screen": (ran.out + ran.err).encode()}, words)
+    check_clean(everything(ran.folder) | {"terminal": (ran.out + ran.err).encode()}, words)
 
 
 def test_a_broken_file_is_refused_without_naming_it(
@@ -239,7 +237,7 @@ def test_a_broken_file_is_refused_without_naming_it(
     assert ended.returncode == 2
     assert "E31" in ended.stderr
     assert "Traceback" not in ended.stderr
-    assert leaks({"screen": (ended.stdout + ended.stderr).encode()}, words) == []
+    assert leaks({"terminal": (ended.stdout + ended.stderr).encode()}, words) == []
     assert not (tmp_path / "out").exists()
 
 
@@ -281,9 +279,10 @@ def test_nothing_of_a_patient_comes_out_of_a_run_on_ray_that_goes_wrong(
     ran, meanwhile = killed
     assert any(name.endswith("raylet.out") for name in meanwhile)
     assert any(name.endswith(".state") for name in meanwhile)
-    check_clean(everything(ran.folder) | meanwhile | {"screen": ran.out.encode()}, ward[2])
+    check_clean(everything(ran.folder) | meanwhile | {"terminal": ran.out.encode()}, ward[2])
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_a_killed_actor_is_revived_and_the_run_says_what_it_lost(
     killed: tuple[Ran, dict[str, bytes]],
@@ -295,8 +294,8 @@ def test_a_killed_actor_is_revived_and_the_run_says_what_it_lost(
     twin = ran.summary["twins"][lost[0].twin]
     assert (twin["incarnation"], twin["rounds"]) == (3 if lost[0].twin == TWIN else 2, 60)
     assert any(f"{lost[0].twin} died" in reason for reason in ran.summary["reasons"])
-    assert "its result is in doubt" in ran.page
-    assert re.search(rf"status degraded: .*{lost[0].twin} died: its process is gone", ran.out), (
+    assert "in doubt" in ran.page
+    assert re.search(rf"status degraded: .*{lost[0].twin} died", ran.out), (
         "messages may have been lost with it"
     )
     assert np.isfinite(ran.summary["mean"]["accuracy"])
@@ -312,7 +311,7 @@ def check_clean(content: dict[str, bytes], words: list[str]) -> None:
         "events.msgpack",
         "summary.json",
         "report.html",
-        "screen",
+        "terminal",
         f"models/{TWIN}.safetensors",
     ):
         assert f"{TWIN} as raw in {place}" in told

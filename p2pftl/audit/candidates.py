@@ -1,4 +1,4 @@
-"""The patients of one twin that an attack has to tell apart: their losses, and fits on some."""
+"""Candidate patients of a membership inference attack: their losses, and shadow models."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class Candidates:
         """Train for one round as the twin did, but on the patients `inside`.
 
         Args:
-            vector: parameters that the fit starts with
+            vector: parameters that training starts with
             round: number of the round
             state: optimizer state after the last round
             inside: whether a patient is trained on, [patients]

@@ -74,7 +74,7 @@ class ModelSpec:
 
 @dataclass(frozen=True)
 class CustomModelSpec(ModelSpec):
-    """A network of one's own, or of a library, and its initial weights.
+    """A custom network, or one from a library, and its initial weights.
 
     Attributes:
         backbone: MODULE:NAME of a class or function that returns a `torch.nn.Module`; not a key of
@@ -138,18 +138,15 @@ class Compute:
             measured to be faster on this type of processor); parameters, gradients, normalisation,
             logits and loss always have 32 bits
         device: cpu, cuda (an NVIDIA GPU), or auto (the GPU if there is one)
-        batch_heads: whether to fit the heads of twins in the same process as one computation where
-            that is faster; results are equal up to rounding
     """
 
     precision: Precision | Literal["auto"] = "fp32"
     device: Device | Literal["auto"] = "auto"
-    batch_heads: bool = False
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """How a twin trains on its own data in one gossip round.
+    """Hyperparameters of local training in one round.
 
     Attributes:
         optimizer: sgd or adam

@@ -1,4 +1,4 @@
-"""Interfaces between a twin and what it learns: a task, its data, its results and its teachers."""
+"""Interfaces of local training: task, data, results and teachers."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ OptimizerState = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class RoundWorkload:
-    """What a task computes and shares in one round.
+    """Amount of computation and communication in one round.
 
     Attributes:
         shared: names of the parameters that are sent
-        samples: images that the fit sees, repeats counted
-        available_samples: training samples of the current data; 0 if there is no fit. The screen
-            refuses a twin that names more than the data source lists for it.
+        samples: images that training sees, repeats counted
+        available_samples: training samples of the current data; 0 if there is no local training.
+            The update filter refuses a twin that names more than the data source lists for it.
         receive_only: whether the twin only receives updates and sends none
     """
 
@@ -52,10 +52,10 @@ class CurrentData:
 
 @dataclass(frozen=True)
 class LocalTrainingResult:
-    """Result of a local fit.
+    """Result of one round of local training.
 
     Attributes:
-        vector: all parameters after the fit
+        vector: all parameters after local training
         loss: mean loss over the samples seen
         samples: samples seen, repeats counted
         steps: optimizer steps
@@ -71,18 +71,8 @@ class LocalTrainingResult:
     optimizer_state: OptimizerState | None = None
 
 
-@dataclass(frozen=True)
-class PendingTraining:
-    """A fit that a twin will ask its task for next."""
-
-    task: Task
-    vector: Vector
-    round: int
-    data: CurrentData
-
-
 class Task(Protocol):
-    """What a twin learns: classification, segmentation, an encoder from masked images.
+    """Interface of a learning task: local training and evaluation of a parameter vector.
 
     With a method `compute_outputs(vector, images)`, which returns the outputs that its scores come
     from as a list of tensors, its saved models are checked against it (`tasks/probes.py`).
@@ -134,12 +124,12 @@ class Task(Protocol):
 
 
 class TrainingDiverged(P2pftlError):
-    """A fit ended with a loss or parameters that are not finite (E340)."""
+    """Local training ended with a loss or parameters that are not finite (E340)."""
 
 
 @dataclass(frozen=True)
 class Teacher:
-    """A neighbour's model that arrived since the last fit.
+    """A neighbour's model that was received since the last local training.
 
     Attributes:
         name: name of the neighbour
@@ -156,7 +146,7 @@ class Teacher:
 
 @dataclass(frozen=True)
 class Batch:
-    """Inputs of a network, and what its outputs are compared with.
+    """Inputs and targets of one mini-batch.
 
     Attributes:
         inputs: input of the network, [B, ...] float32
@@ -170,23 +160,24 @@ class Batch:
 
 
 class DistillationLoss(Protocol):
-    """Loss of one fit that also learns from other models.
+    """Loss for one round of local training that also learns from other models.
 
     Attributes:
-        start: parameters that the fit starts with
+        start: parameters that training starts with
     """
 
     start: Vector
 
     def common_depth(self, frozen: int) -> int:
-        """Return how many of the `frozen` first layer groups are equal in all models of the fit.
+        """Return how many of the `frozen` first layer groups are equal in all models of local
+        training.
 
         Equal means bit for bit, so that their features have to be computed only once.
         """
         ...
 
     def begin_phase(self, phase: Phase) -> None:
-        """Prepare for the next phase of the fit."""
+        """Prepare for the next phase of local training."""
         ...
 
     def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
@@ -200,9 +191,9 @@ class DistillationLoss(Protocol):
         ...
 
     def final_vector(self, vector: Vector) -> Vector:
-        """Return the twin's model after a fit that ended with `vector`."""
+        """Return the twin's model after local training that ended with `vector`."""
         ...
 
     def close(self) -> None:
-        """Restore the networks to their state before the fit."""
+        """Restore the networks to their state before local training."""
         ...

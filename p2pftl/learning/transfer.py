@@ -1,4 +1,4 @@
-"""Transfer policies: what is trained, what is shared, and with which loss (ALGORITHMS.md §4).
+"""Transfer learning policies: the parameters that are trained and shared, and the loss.
 
 A parameter that is trained but not shared is private to its twin; one that is not trained does not
 change. Rounds count from 0. Groups are the layer groups of a layout: 0 is at the input, the last
@@ -30,7 +30,7 @@ _LR_DECAY = 2.6  # of the learning rate from one layer group to the next (Howard
 
 @dataclass(frozen=True)
 class Phase:
-    """One part of a fit.
+    """One phase of local training.
 
     Attributes:
         trained: names of the parameters that are trained
@@ -45,10 +45,10 @@ class Phase:
 
 @dataclass(frozen=True)
 class TrainingPlan:
-    """What one twin trains and shares in one round.
+    """Parameters that one twin trains and shares in one round.
 
     Attributes:
-        phases: parts of the fit, in order
+        phases: parts of local training, in order
         shared: names of the parameters that are sent afterwards
     """
 
@@ -57,7 +57,7 @@ class TrainingPlan:
 
 
 class Transfer(Protocol):
-    """Decides what is trained, what is shared, and with which loss.
+    """Base class of the transfer policies, which select trained and shared parameters.
 
     A policy that does not change the loss defines only `plan`.
 
@@ -84,7 +84,7 @@ class Transfer(Protocol):
         Args:
             task_loss: loss of the task
             params: trained parameters by name
-            start: their values before the fit
+            start: their values before local training
         """
         return task_loss
 
@@ -270,7 +270,7 @@ class FixBN(Transfer):
 class FedProx(Transfer):
     """Train and share all parameters, with mu/2 ||y - x||^2 added to the loss.
 
-    x is the model at the start of the fit (Li et al. 2020, eq. 2).
+    x is the model at the start of local training (Li et al. 2020, eq. 2).
 
     Attributes:
         mu: weight of the added term; with 0 the result equals that of `full` bit for bit

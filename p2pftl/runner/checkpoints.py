@@ -1,4 +1,4 @@
-"""Saves a run while it goes on, and finds the point from which it continues."""
+"""Save checkpoints during a run, and find the one from which it resumes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from p2pftl.scenario.schema import Scenario, StopSection
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.interfaces import Swarm
+from p2pftl.simulation.interfaces import Executor
 
 MAX_COST = 0.02  # largest share of a run's time that checkpoints take
 CHANGEABLE_KEYS = (
@@ -91,7 +91,7 @@ class RunSaver:
 
     def save(
         self,
-        swarm: Swarm,
+        executor: Executor,
         conductor: Conductor,
         recorder: EventRecorder,
         save_models: Callable[[], object],
@@ -115,7 +115,7 @@ class RunSaver:
                 "end": _describe_end(self.rounds, self.stop),
                 "twin_ended": self._twin_ended,
             }
-            checkpoint = Checkpoint(folder, swarm.save_checkpoint(folder), contents)
+            checkpoint = Checkpoint(folder, executor.save_checkpoint(folder), contents)
             self._history.commit(checkpoint, keep=[self.extendable] if self.extendable else [])
             if not self._twin_ended:
                 self.extendable = folder
@@ -142,7 +142,7 @@ class RunSaver:
 
 @dataclass(frozen=True)
 class ResumePoint:
-    """Where a run continues.
+    """Checkpoint and recorded events from which a run resumes.
 
     Attributes:
         checkpoint: the state of all participants

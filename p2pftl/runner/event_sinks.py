@@ -1,4 +1,4 @@
-"""Passes a run's events to its sinks; a sink that fails does not end the run."""
+"""Dispatch a run's events to its sinks; a sink that fails does not end the run."""
 
 from __future__ import annotations
 
@@ -91,11 +91,11 @@ def check_sinks(sinks: Sequence[SinkPolicy]) -> None:
 
 
 class DivergedRounds:
-    """Collects the fits that diverged; a run with such fits is degraded."""
+    """Event sink that collects diverged local training, which makes a run degraded."""
 
     def __init__(self) -> None:
-        self.fits: list[str] = []
+        self.reasons: list[str] = []
 
     def __call__(self, event: Event) -> None:
         if isinstance(event, TrainingRejected):
-            self.fits.append(f"a fit of {event.twin} diverged and was thrown away")
+            self.reasons.append(f"local training of {event.twin} diverged and was discarded")

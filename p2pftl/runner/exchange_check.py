@@ -1,4 +1,4 @@
-"""Checks whether the exchange of models failed although no scripted incident explains it."""
+"""Mark a run as degraded if model exchange failed without a scripted incident."""
 
 from __future__ import annotations
 
@@ -108,7 +108,10 @@ class ExchangeCheck:
             failed |= self._unawaited
         aborted = self._sums.aborted.total()
         if aborted and aborted >= FAILED_SHARE * (aborted + self._sums.completed):
-            return [f"{self._sums.describe()}; try a longer pace.deadline or a smaller masks.k"]
+            return [
+                f"{self._sums.describe()}; try a longer pace.deadline or a smaller"
+                " secure_aggregation.k"
+            ]
         return [_describe_failure(failed)] if failed else []
 
     def _has_failed(self, name: str) -> bool:

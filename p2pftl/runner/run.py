@@ -1,4 +1,4 @@
-"""From a scenario to a run folder: plan, swarm, events to the sinks, models, summary and report."""
+"""Run a scenario: plan it, start the executor, and write events, models, summary and report."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
 from p2pftl.simulation import processes
-from p2pftl.simulation.interfaces import Swarm
-from p2pftl.simulation.interruptible import InterruptibleSwarm
+from p2pftl.simulation.interfaces import Executor
+from p2pftl.simulation.interruptible import InterruptibleExecutor
 from p2pftl.simulation.ray.address import check_address
 from p2pftl.simulation.reaper import start_reaper
 from p2pftl.terminal_text import print_text
@@ -64,7 +64,6 @@ def run_scenario(
     out: Path | None,
     executor: str,
     address: str | None,
-    fast_ray_start: bool = False,
     quiet: bool,
     force: bool,
     resume: bool = False,
@@ -81,7 +80,6 @@ def run_scenario(
         out: run folder; None for runs/NAME-TIME
         executor: "ray", or "local" for all twins in this process
         address: address of a Ray cluster, None to start one on this machine
-        fast_ray_start: start Ray faster, through its internals
         quiet: print only the last lines
         force: replace an earlier run in `out`
         resume: continue the run in `out`
@@ -117,14 +115,13 @@ def run_scenario(
             folder,
             executor,
             address,
-            fast_ray_start,
             choose_display(quiet),
             interrupts,
             sinks,
             resume=resume,
         )
         try:
-            code = work.run_source_task(quiet) or work.run_all()
+            code = work.run(quiet)
         except KeyboardInterrupt:
             if work.has_started:  # its source task is done
                 print_text(hint)
@@ -159,8 +156,8 @@ class _ScenarioRun:
         folder: folder of the run
         view: shows the run in the terminal
         interrupts: handles the signals that end the run
-        swarm: carries the participants, None until it is started
-        cores: number of cores that the swarm has
+        executor: carries the participants, None until it is started
+        cores: number of cores that the executor has
         has_started: whether participants have started, so the folder holds results
         federation: the federation if it is known already, after a source task
         line_prefix: text before each of the last lines
@@ -169,18 +166,25 @@ class _ScenarioRun:
 
     scenario: Scenario
     folder: RunFolder
-    executor: str
+    executor_name: str
     address: str | None
-    fast_ray_start: bool
     view: RunDisplay
     interrupts: InterruptHandler
     sinks: Sequence[SinkPolicy] = ()
-    swarm: InterruptibleSwarm | None = None
+    executor: InterruptibleExecutor | None = None
     cores: int = 1
     has_started: bool = False
     federation: Federation | None = None
     line_prefix: str = ""
     resume: bool = False
+
+    def run(self, quiet: bool) -> int:
+        """Run the source task and the scenario, stop the executor, and return the exit code."""
+        try:
+            return self.run_source_task(quiet) or self.run_all()
+        finally:
+            if self.executor is not None:
+                self.interrupts.run_cleanup(self.executor.stop)
 
     def run_source_task(self, quiet: bool) -> int:
         """Run the source task if there is one that is not done yet.
@@ -226,7 +230,7 @@ class _ScenarioRun:
                 raise stage.wrap_error(error) from None
             finally:
                 place.close()
-                self.has_started = first.has_started
+                self.has_started, self.executor = first.has_started, first.executor
             if code := self.interrupts.exit_code or code:
                 print_text("nothing starts from it: the source task was degraded or interrupted")
                 return code
@@ -241,31 +245,27 @@ class _ScenarioRun:
             KeyboardInterrupt: it was interrupted before its plan was made
         """
         started = time.monotonic()
-        try:
-            with ExitStack() as screen:
-                with block_signals():
-                    screen.enter_context(self.view)
-                with self.interrupts.allow_interrupts():
-                    self.view.show_status("reading the scenario's data")
-                    federation = self.federation or build_federation(self.scenario)
-                    _check_key_files(federation)  # before the data, which may take long
-                outcome, local_baseline = self._run_passes(self._make_plan(federation))
-            return _write_run_report(
-                self.folder.path,
-                outcome,
-                local_baseline,
-                self.executor,
-                outcome.earlier_seconds + time.monotonic() - started,
-                self.line_prefix,
-            )
-        finally:
-            if self.swarm is not None:
-                self.interrupts.run_cleanup(self.swarm.stop)
+        with ExitStack() as display:
+            with block_signals():
+                display.enter_context(self.view)
+            with self.interrupts.allow_interrupts():
+                self.view.show_status("reading the scenario's data")
+                federation = self.federation or build_federation(self.scenario)
+                _check_key_files(federation)  # before the data, which may take long
+            outcome, local_baseline = self._run_passes(self._make_plan(federation))
+        return _write_run_report(
+            self.folder.path,
+            outcome,
+            local_baseline,
+            self.executor_name,
+            outcome.earlier_seconds + time.monotonic() - started,
+            self.line_prefix,
+        )
 
     def _make_plan(self, federation: Federation) -> Plan:
-        """Start the swarm, prepare the data meanwhile, and return the plan.
+        """Start the executor, prepare the data meanwhile, and return the plan.
 
-        A process of the swarm describes the network, so that this one need not import torch.
+        A process of the executor describes the network, so that this one need not import torch.
 
         Raises:
             P2pftlError: the data or the scenario cannot be used
@@ -288,14 +288,16 @@ class _ScenarioRun:
                 prepared = pool.submit(prepare_data)
             try:
                 with self.interrupts.delay_interrupts():
-                    swarm, self.cores = _start_swarm(
-                        self.executor, self.address, self.fast_ray_start, federation, self.view
+                    executor, self.cores = _start_executor(
+                        self.executor_name, self.address, federation, self.view, self.executor
                     )
-                    self.swarm = InterruptibleSwarm(swarm, self.interrupts.allow_interrupts)
+                    self.executor = InterruptibleExecutor(
+                        executor, self.interrupts.allow_interrupts
+                    )
                 with self.interrupts.allow_interrupts():
                     if not prepared.done():
                         self.view.show_status("preparing data")
-                    return add_network(prepared.result(), self.swarm.run_with_torch)
+                    return add_network(prepared.result(), self.executor.run_with_torch)
             finally:
                 stop.set()
                 # after an interruption: nobody needs the patients that are being drawn
@@ -305,7 +307,7 @@ class _ScenarioRun:
                     )
 
     def _run_passes(self, plan: Plan) -> tuple[PassOutcome, PassOutcome | None]:
-        """Run the plan, then the same twins without any exchange if the scenario asks for it.
+        """Run the plan, then the local-only baseline if the scenario asks for it.
 
         Returns:
             The results of both passes; the second is None if it did not run to its end.
@@ -319,19 +321,19 @@ class _ScenarioRun:
             OpenedSink(sink, self.folder.path / SINKS_FOLDER)
             for sink in (*self.scenario.sinks, *self.sinks)
         ]
-        metrics = _create_metric_sinks(self.executor)
+        metrics = _create_metric_sinks(self.executor_name)
         sinks: list[EventSink] = [self.view, logs, *metrics, *opened_sinks]
-        assert self.swarm is not None
+        assert self.executor is not None
         first = RunPass(
             plan,
             self.folder.path,
-            self.swarm,
+            self.executor,
             self.cores,
             self.interrupts,
             self.view.show_status,
             self.folder.path.absolute() / PREVIEWS_FOLDER,
             self.resume,
-            on_cluster=self.executor == "ray" and self.address not in (None, "local"),
+            on_cluster=self.executor_name == "ray" and self.address not in (None, "local"),
         )
         try:
             outcome = first.run(sinks)
@@ -343,7 +345,7 @@ class _ScenarioRun:
             outcome.notes.append(str(error))
         if not (self.scenario.local_baseline and outcome.ran_to_end):
             return outcome, None
-        self.view.show_status("the same twins once more, without any exchange")
+        self.view.show_status("running the local-only baseline")
         second = replace(
             first,
             plan=plan.without_exchange(),
@@ -354,13 +356,13 @@ class _ScenarioRun:
         if local_baseline.ran_to_end:
             return outcome, local_baseline
         outcome.error = local_baseline.error
-        outcome.notes.append("the same twins without any exchange have not come to an end")
+        outcome.notes.append("the local-only baseline did not finish")
         return outcome, None
 
 
-def _create_metric_sinks(executor: str) -> list[EventSink]:
+def _create_metric_sinks(executor_name: str) -> list[EventSink]:
     """Return the sink that exports metrics through Ray, if Ray runs."""
-    if executor != "ray":
+    if executor_name != "ray":
         return []
     from p2pftl.results.ray_metrics import RayMetrics
 
@@ -368,7 +370,7 @@ def _create_metric_sinks(executor: str) -> list[EventSink]:
 
 
 class _BaselineProgress:
-    """Shows the progress of the pass without exchange in one line."""
+    """Shows the progress of the local-only baseline in one line."""
 
     def __init__(self, view: RunDisplay, rounds: int) -> None:
         self.view, self.rounds, self.done, self.twins = view, rounds, 0, 1
@@ -379,48 +381,54 @@ class _BaselineProgress:
         elif isinstance(event, RoundDone):
             self.done += 1
             self.view.show_status(
-                f"without exchange: round {self.done // self.twins} of {self.rounds}"
+                f"local-only baseline: round {self.done // self.twins} of {self.rounds}"
             )
 
 
-def _start_swarm(
-    executor: str,
+def _start_executor(
+    executor_name: str,
     address: str | None,
-    fast_ray_start: bool,
     federation: Federation,
     view: RunDisplay,
-) -> tuple[Swarm, int]:
-    """Start a swarm, whose actors may still be starting; return it and its number of cores."""
-    if executor == "local":
-        from p2pftl.simulation.local import LocalSwarm
+    previous: InterruptibleExecutor | None,
+) -> tuple[Executor, int]:
+    """Start an executor, whose actors may still be starting; return it and its number of cores.
 
-        return LocalSwarm(), 1
+    The private Ray cluster of `previous`, the executor of a source task, is used again.
+    """
+    if executor_name == "local":
+        from p2pftl.simulation.local import LocalExecutor
+
+        return LocalExecutor(), 1
     view.show_status("starting Ray")
-    from p2pftl.simulation.ray.executor import RaySwarm
+    from p2pftl.simulation.ray.executor import RayExecutor
 
     scenario = federation.scenario
     # a task that runs on the CPU reserves no GPU
     on_cpu = "compute.device=cuda" in scenario.task.unsupported
-    swarm = RaySwarm(
-        run=federation.settings.run,
-        address=address,
-        notice=view.show_status,
-        device="cpu" if on_cpu else scenario.compute.device,
-        fast_start=fast_ray_start,
-    )
-    packing = federation.pack_processes(swarm.cores)
+    device = "cpu" if on_cpu else scenario.compute.device
+    executor = previous.executor if previous else None
+    if isinstance(executor, RayExecutor) and address is None and executor.device == device:
+        executor.notice = view.show_status
+    else:
+        if executor is not None:
+            executor.stop()
+        executor = RayExecutor(
+            run=federation.settings.run, address=address, notice=view.show_status, device=device
+        )
+    packing = federation.pack_processes(executor.cores)
     view.show_status(packing.reason)
-    swarm.start_torch_import(packing.workers)
-    if swarm.dashboard:
-        view.show_dashboard_url(swarm.dashboard)
-    return swarm, swarm.cores
+    executor.start_torch_import(packing.workers)
+    if executor.dashboard:
+        view.show_dashboard_url(executor.dashboard)
+    return executor, executor.cores
 
 
 def _write_run_report(
     folder: Path,
     outcome: PassOutcome,
     local_baseline: PassOutcome | None,
-    executor: str,
+    executor_name: str,
     wall_seconds: float,
     line_prefix: str,
 ) -> int:
@@ -433,7 +441,7 @@ def _write_run_report(
 
     document = outcome.summary.to_dict(
         digest=outcome.digest,
-        executor=executor,
+        executor=executor_name,
         wall_seconds=wall_seconds,
         consensus_distance=outcome.consensus,
         versions=_collect_versions(),
@@ -461,13 +469,15 @@ def _format_closing_lines(
     for metric in summary.read_metrics(document).leading_on_all_tests:
         value, margin = document["mean"].get(metric.key), margins.get(metric.key)
         if value is not None:
-            against = f" ({margin:+.3f} against no exchange)" if margin is not None else ""
+            against = (
+                f" ({margin:+.3f} against the local-only baseline)" if margin is not None else ""
+            )
             yield f"mean {kind} {metric.title}{whose} {value:.3f}{against}"
     yield from _describe_recoveries(page.parent, outcome)
     if "privacy" in document:
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
     if "secure_aggregation" in document:
-        yield f"masks {outcome.summary.last_state.secure_sums.describe()}"
+        yield f"secure aggregation: {outcome.summary.last_state.secure_sums.describe()}"
     yield f"digest {outcome.digest}"
     yield f"report {page}"
     if outcome.status != "done":
@@ -521,12 +531,8 @@ def show_plan(scenario: Scenario) -> int:
         federation = replace(federation, source_facts=source.facts())
     plan = add_network(federation)
     packing = plan.pack_processes(count_usable_cores()).reason
-    screen = (
-        "models are screened"
-        if scenario.update_filter and not scenario.secure_aggregation
-        else "no screen"
-    )
-    security = f"{scenario.security.describe()}; {screen}"
+    filters = scenario.update_filter and not scenario.secure_aggregation
+    security = f"{scenario.security.describe()}; update filter {'on' if filters else 'off'}"
     method = describe_method(dump_method(scenario))
     print_plan(create_planned_event(plan), method=method, packing=packing, security=security)
     return DONE
@@ -575,7 +581,7 @@ def show_topology(
 
 
 def replay_run(path: Path, speed: float | None) -> int:
-    """Show a recorded run on the same screen again."""
+    """Replay a recorded run in the terminal."""
     replay_events(path, speed)
     return DONE
 

@@ -1,4 +1,4 @@
-"""A worker: the participants that share one process, whichever executor runs it."""
+"""Run a group of participants in one process, under either executor."""
 
 from __future__ import annotations
 
@@ -47,17 +47,19 @@ AdvanceOrder = tuple[str, float]
 class Worker:
     """Runs participants in one process and saves their states.
 
-    A step ends when a fit begins, before the fit is computed: its end in virtual time is known
-    already, so that other participants can advance meanwhile. The next step computes it.
+    A step ends when local training begins, before it is computed: its end in virtual
+    time is known already, so that other participants can advance meanwhile. The next step computes
+    it.
 
     A state is saved after a round, as often as the checkpoint store says, and at the end.
 
     Args:
         build_participant: builds a participant by name
         store: where the states are saved
-        short_training_time: if the last fits of all members took less than this together, in
-            seconds, and the pace is synchronous, a fit is computed in the step that begins it. This
-            takes one call per round instead of two, but reports the previous round later.
+        short_training_time: if the last local trainings of all members took less than this
+            together, in seconds, and the pace is synchronous, local training is computed in the
+            step that begins it. This takes one call per round instead of two, but reports the
+            previous round later.
 
     Attributes:
         members: participants by name
@@ -74,11 +76,9 @@ class Worker:
         self.short_training_time = short_training_time
         self.members: dict[str, Participant] = {}
         self._unsaved: dict[str, int] = {}
-        # fits that are not computed yet: virtual time of their end, by participant
+        # trainings that are not computed yet: virtual time of their end, by participant
         self._started_trainings: dict[str, float] = {}
-        self._training_times: dict[str, float] = {}  # seconds that the last fit of each member took
-        self._precomputed: set[str] = set()  # participants whose task holds the result already
-        self._trainings_until_retry = 0  # fits to wait before trying `precompute_fits` again
+        self._training_times: dict[str, float] = {}  # seconds of the last one, by participant
 
     def add_private_keys(self, private: Mapping[str, PrivateKeys]) -> None:
         """Give the builder the keys of the participants that it is to build here."""
@@ -142,7 +142,9 @@ class Worker:
         return step
 
     def advance(self, name: str, until: float) -> StepResult:
-        """Advance `name` up to the virtual time `until`, or to the beginning of its next fit."""
+        """Advance `name` up to the virtual time `until`, or to the beginning of its next local
+        training.
+        """
         if self._started_trainings.get(name, math.inf) < until:
             self.train_locally(name)
         step = self._advance(name, until)
@@ -161,7 +163,7 @@ class Worker:
         return step
 
     def _note_started_training(self, name: str) -> Twin | None:
-        """Note when the fit that twin `name` has started ends; return None if there is no fit."""
+        """Note when the local training of twin `name` ends; return None if none has started."""
         member = self.members[name]
         if not isinstance(member, Twin) or not member.started_training:
             return None
@@ -170,7 +172,7 @@ class Worker:
 
     @property
     def next_started_training(self) -> str:
-        """Participant whose fit is to be computed next: the one that ends first; "" if none."""
+        """Participant to train next: the one whose training ends first; "" if none."""
         return min(
             self._started_trainings,
             key=lambda name: (self._started_trainings[name], name),
@@ -187,32 +189,13 @@ class Worker:
         return step
 
     def train_locally(self, name: str) -> None:
-        """Compute the fit that `name` has begun, together with others where that is faster."""
+        """Compute the local training that `name` has begun."""
         twin = self.members[name]
         assert isinstance(twin, Twin)
-        if name in self._precomputed:
-            self._precomputed.remove(name)
-        elif getattr(twin.task, "batch_heads", False):
-            self._precompute_fits(twin)
         del self._started_trainings[name]
         started_at = time.monotonic()
         twin.train_locally()
         self._training_times[name] = time.monotonic() - started_at
-
-    def _precompute_fits(self, twin: Twin) -> None:
-        """Compute all fits that have begun at once, if the task of `twin` finds that worthwhile.
-
-        If it does not, wait for as many fits before asking it again.
-        """
-        self._trainings_until_retry -= 1
-        if self._trainings_until_retry > 0:
-            return
-        names = [name for name in self._started_trainings if name not in self._precomputed]
-        members = (self.members.get(name) for name in names)
-        pending = (member.pending_training for member in members if isinstance(member, Twin))
-        fitted = twin.task.precompute_fits(training for training in pending if training is not None)  # type: ignore[attr-defined]
-        self._trainings_until_retry = 0 if fitted else len(names)
-        self._precomputed |= fitted - {twin.name}
 
     def post(self, envelope: Envelope) -> None:
         self.members[envelope.receiver].post(envelope)
@@ -238,7 +221,6 @@ class Worker:
         member = self.build_participant(name)
         member.restore(state, incarnation)
         self.members[name] = member
-        self._precomputed.discard(name)
         self._started_trainings.pop(name, None)
         return member.begin(at)
 

@@ -127,7 +127,7 @@ def test_validate_and_plan_say_what_a_scenario_does_not_protect() -> None:
 
     assert "warning E164 nna" in say("validate", "aggregator.attackers=1")
     plan = say("plan", *SMALL, "attacks.0.at=900", "update_filter=false", "security.encrypt=off")
-    assert re.search("not encrypted; no (screen|update filter)", plan)
+    assert "not encrypted; update filter off" in plan
     assert "E119 attack at 900 s" in plan
 
 

@@ -28,7 +28,7 @@ from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.mixing import Metropolis, Similarity
 from p2pftl.strategies.pace import Asynchronous, Synchronous
@@ -343,7 +343,7 @@ def test_push_sum_loses_no_mass_to_a_twin_that_withholds_for_a_while(tmp_path: P
         aggregator=PushSum(),
         device_link=Ward(troubles=BROKEN),
     )
-    swarm = LocalSwarm()
+    swarm = LocalExecutor()
     events = list(
         Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
     )
@@ -655,8 +655,8 @@ def test_training_that_is_computed_early_learns_from_the_same_studies() -> None:
         found = list(twin.begin(0.0).events)
         while not twin.retired:
             found += twin.advance(math.inf).events
-            if early and twin.pending_training:
-                assert twin.pending_training.data == twin._current_data()
+            if early and twin.started_training:
+                assert twin.started_training.data == twin._current_data()
                 twin.train_locally()
         steps.append(plain(found))
     assert steps[0] == steps[1]
@@ -711,7 +711,7 @@ def test_a_device_that_was_just_installed_is_not_merged_before_its_first_days() 
 # ---------------------------------------------------------------------- what peers learn
 
 
-class Wiretap(LocalSwarm):
+class Wiretap(LocalExecutor):
     """Keeps every message."""
 
     def __init__(self) -> None:

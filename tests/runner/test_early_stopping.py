@@ -1,4 +1,4 @@
-"""`stop`: a run ends early, in the same round wherever it runs and however often it is resumed."""
+"""Test that early stopping is deterministic across execution orders and resumes."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from p2pftl.runner.early_stopping import EarlyStopping
 from p2pftl.scenario.schema import StopSection
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
 from p2pftl.simulation.conductor import Conductor, incident_events
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.world.incidents import Crash, Join, Leave, Outage
 from p2pftl.world.links import Link
-from tests.runs import STORM, finished, here, write_scenario
+from tests.runs import STORM, finished, here, keep_fast, write_scenario
 from tests.toys import Outcome, Toy, Validated, make_outcome, play, toy
 
 STOP = StopSection("accuracy", patience=4, min_delta=0.001)
@@ -81,16 +81,16 @@ def play_with_stop(
     while True:
         if conductor is None or steps is not None:
             draw = None if shuffle is None else np.random.default_rng(shuffle + len(events))
-            swarm, checkpoint = LocalSwarm(shuffle=draw), history.load_newest()
+            executor, checkpoint = LocalExecutor(shuffle=draw), history.load_newest()
             names = [name for name in run.names if checkpoint is None or name in checkpoint.files]
             asked = iter(range(steps or 1_000_000))
             conductor = Conductor(
                 run.world,
-                swarm,
-                swarm.start(run, [names], CheckpointStore(folder / "revival"), checkpoint),
+                executor,
+                executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint),
                 scripted,
                 pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
-                pause_every=0.5 * run.settings.evaluate,  # the time of a fit
+                pause_every=0.5 * run.settings.evaluate,  # the time of local training
                 saved=checkpoint.contents if checkpoint else None,
             )
             stopping = EarlyStopping(STOP, run.settings)
@@ -106,13 +106,22 @@ def play_with_stop(
             stopping(early_end)
         if steps is not None:
             target = history.create_folder()
-            files = swarm.save_checkpoint(target)
+            files = executor.save_checkpoint(target)
             history.commit(Checkpoint(target, files, conductor.save_state()))
 
 
-@pytest.mark.parametrize("pace", [Synchronous(4.0), Asynchronous()], ids=["lockstep", "free"])
+@pytest.mark.parametrize(
+    ("steps", "shuffle"),
+    [
+        (40, 1),
+        *(pytest.param(*case, marks=pytest.mark.slow) for case in ((None, 1), (7, 2), (40, None))),
+    ],
+)
+@pytest.mark.parametrize(
+    "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
+)
 def test_it_ends_like_a_shorter_run_wherever_it_runs(
-    pace: Synchronous | Asynchronous, tmp_path: Path
+    pace: Synchronous | Asynchronous, steps: int | None, shuffle: int | None, tmp_path: Path
 ) -> None:
     run = make_toy(pace)
     stopped = play_with_stop(run, tmp_path / "stopped")
@@ -126,11 +135,10 @@ def test_it_ends_like_a_shorter_run_wherever_it_runs(
     assert stopped.events == shorter.events
     assert stopped.digest == shorter.digest
 
-    for steps, shuffle in ((None, 1), (7, 2), (40, None)):
-        other = play_with_stop(run, tmp_path / f"{steps}", steps=steps, shuffle=shuffle)
-        assert other.of(StoppedEarly) == [early_end]
-        other.events.remove(early_end)
-        assert other.digest == stopped.digest
+    other = play_with_stop(run, tmp_path / "other", steps=steps, shuffle=shuffle)
+    assert other.of(StoppedEarly) == [early_end]
+    other.events.remove(early_end)
+    assert other.digest == stopped.digest
 
 
 def test_it_waits_as_many_evaluations_as_patience_says(tmp_path: Path) -> None:

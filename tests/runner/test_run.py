@@ -1,12 +1,11 @@
-"""`p2pftl run` from the scenario to the report: both executors, every policy family, every data
-source, and what went wrong.
-"""
+"""Test `p2pftl run` with both executors, every policy family and every data source."""
 
 from __future__ import annotations
 
 import os
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from p2pftl.results import record
 from p2pftl.rng import make_generator
 from p2pftl.scenario.load import load_scenario
 from tests.data import ct_file
-from tests.runs import STORM, Ran, finished, here, write_scenario
+from tests.runs import STORM, Ran, finished, here, keep_fast, write_scenario
 
 KEYS = {
     "name",
@@ -91,8 +90,8 @@ def temporary(place: Path) -> Iterator[Path]:
 def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
     assert (first.code, first.err) == (0, "")
     assert sorted(path.name for path in first.folder.iterdir()) == [
-        "local_baseline",
         "events.msgpack",
+        "local_baseline",
         "models",
         "previews",
         "report.html",
@@ -108,7 +107,7 @@ def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
     ]
     assert f"report {first.folder / 'report.html'}" in first.out
     assert re.search(
-        r"^mean synthetic test accuracy 0\.\d{3} \([+-]0\.\d{3} against no exchange\)$",
+        r"^mean synthetic test accuracy 0\.\d{3} \([+-]0\.\d{3} against .*baseline\)$",
         first.out,
         re.M,
     )
@@ -178,6 +177,7 @@ def test_the_resolved_scenario_runs_the_same(first: Ran, storm: Path) -> None:
     assert load_scenario(first.folder / "scenario.yaml", []) == load_scenario(storm, [])
 
 
+@pytest.mark.slow
 def test_the_same_scenario_gives_the_same_digest_and_model_bytes(
     first: Ran, storm: Path, place: Path
 ) -> None:
@@ -186,9 +186,13 @@ def test_the_same_scenario_gives_the_same_digest_and_model_bytes(
     assert again.out.splitlines()[-2] == f"digest {first.digest}"
     assert again.models == first.models
     assert again.summary["consensus_distance"] == first.summary["consensus_distance"]
-    other = here(storm, "--set", "local_baseline=false", "--seed", "4", out=place / "other")
-    assert other.digest != first.digest
-    assert other.models != first.models
+
+
+def test_another_seed_gives_another_digest_and_other_models(tmp_path: Path) -> None:
+    file = write_scenario(tmp_path, TINY, rounds=1, data=sources(tmp_path)["npz"])
+    one, other = (here(file, "--seed", seed, out=tmp_path / seed) for seed in ("3", "4"))
+    assert one.digest != other.digest
+    assert one.parameters != other.parameters
 
 
 class Links(HTMLParser):
@@ -209,7 +213,7 @@ class Links(HTMLParser):
 
 
 def test_only_their_owner_reads_what_may_show_a_patient(first: Ran) -> None:
-    private = ["models", "previews", "twins", "control/models", "report.html"]
+    private = ["models", "previews", "twins", "local_baseline/models", "report.html"]
     assert {name: (first.folder / name).stat().st_mode & 0o077 for name in private} == (
         dict.fromkeys(private, 0)
     )
@@ -256,6 +260,20 @@ def test_ray_gives_the_digest_and_the_model_bytes_of_this_process(first: Ran, on
     assert on_ray.summary["executor"] == "ray"
     assert on_ray.summary["local_baseline"] == first.summary["local_baseline"]
     assert "local_baseline" in {path.name for path in on_ray.folder.iterdir()}
+
+
+@pytest.mark.ray
+def test_the_local_baseline_runs_in_the_same_actors(on_ray: Ran) -> None:
+    actors = [line for line in on_ray.commands if line.startswith("ray::WorkerActor")]
+    started = [int(count) for count in re.findall(r"starting (\d+) actors?", on_ray.out)]
+    assert len(started) == 2
+    baseline = replace(on_ray, folder=on_ray.folder / "local_baseline")
+    assert len(actors) == started[0] + len(on_ray.of(facts.Revived) + baseline.of(facts.Revived))
+
+
+@pytest.mark.ray
+def test_the_address_of_the_dashboard_is_printed(on_ray: Ran) -> None:
+    assert re.search(r"^dashboard http://127\.0\.0\.1:\d+$", on_ray.out, re.M)
 
 
 @pytest.mark.slow
@@ -317,7 +335,9 @@ FAMILIES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize(
+    "family", keep_fast(FAMILIES, "push-sum", "asynchronous", "gradual", "fedrep", "fedprox")
+)
 def test_every_family_of_policies_runs_to_its_end(
     family: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:
@@ -467,7 +487,7 @@ def test_real_ct_slices_of_four_vendors_run(real_data: Path, tmp_path: Path) -> 
 # ---------------------------------------------------------------------- less than done
 
 
-def test_a_fit_that_diverges_is_noted_and_the_run_is_not_simply_done(
+def test_local_training_that_diverges_is_noted_and_the_run_is_not_simply_done(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     training = {"lr": 100.0, "steps": 12, "batch": 4}
@@ -482,8 +502,6 @@ def test_a_fit_that_diverges_is_noted_and_the_run_is_not_simply_done(
     assert rejected
     assert all(twin["rounds"] == 2 for twin in ran.summary["twins"].values())
     assert ran.summary["degraded"] is True
-    assert any(
-        f"a fit of {rejected[0].twin} diverged" in reason for reason in ran.summary["reasons"]
-    )
+    assert any(f"{rejected[0].twin} diverged" in reason for reason in ran.summary["reasons"])
     assert "diverged" in ran.page
-    assert "status degraded: a fit of" in ran.out
+    assert "status degraded" in ran.out

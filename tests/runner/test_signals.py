@@ -1,6 +1,4 @@
-"""Ctrl-C, SIGTERM and a closed terminal at any moment: out within seconds, nothing left running,
-what was done can be read.
-"""
+"""Test that SIGINT, SIGTERM and SIGHUP end a run promptly and cleanly at any moment."""
 
 from __future__ import annotations
 
@@ -74,7 +72,7 @@ def check_folder(run: Watched) -> None:
     assert [event.t for event in events] == sorted(event.t for event in events)
     whole = found["status"] == "done"
     assert whole or found["status"] == "interrupted"
-    assert whole or "The run was interrupted" in (run.out / "report.html").read_text()
+    assert whole or "was interrupted" in (run.out / "report.html").read_text()
     assert not list(run.out.rglob(".*.part"))
     if any(twin["rounds"] for twin in found["twins"].values()):
         assert len(list((run.out / "models").glob("*.safetensors"))) == len(found["twins"])
@@ -86,11 +84,10 @@ def check_folder(run: Watched) -> None:
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("ray_start", ["fast", pytest.param("plain", marks=pytest.mark.slow)])
 def test_sigterm_in_the_rounds_of_a_run_on_ray(
-    ray_start: str, tmp_path: Path, short: Path, synthetic_cache: Path
+    tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
-    with started(tmp_path, short, synthetic_cache, "--ray-start", ray_start) as run:
+    with started(tmp_path, short, synthetic_cache) as run:
         run.until("round 2/400")
         sent = time.monotonic()
         run.signal(signal.SIGTERM)
@@ -101,6 +98,7 @@ def test_sigterm_in_the_rounds_of_a_run_on_ray(
         assert json.loads((run.out / "summary.json").read_text())["twins"]["ct-01"]["rounds"] >= 2
 
 
+@pytest.mark.slow
 def test_ctrl_c_in_a_terminal_during_a_local_run(
     tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
@@ -140,17 +138,15 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
     ("starting Ray", 0.2, signal.SIGINT, ()),
     ("starting Ray", 1.5, signal.SIGTERM, ()),
     ("starting Ray", 3.0, signal.SIGHUP, ()),
-    ("starting Ray", 0.2, signal.SIGINT, ("--ray-start", "plain")),
-    ("starting Ray", 2.0, signal.SIGTERM, ("--ray-start", "plain")),
     ("starting \\d actors?", 0.5, signal.SIGINT, ()),
     ("actors have read", 0.0, signal.SIGTERM, ()),
     ("round 1/400", 0.0, signal.SIGINT, ()),
-    ("without exchange: round", 0.1, signal.SIGTERM, ("--set", "rounds=3")),
+    ("baseline: round", 0.1, signal.SIGTERM, ("--set", "rounds=3")),
     ("done at", 0.0, signal.SIGINT, ("--set", "rounds=2", "--set", "local_baseline=false")),
     ("digest", 0.0, signal.SIGTERM, ("--set", "rounds=2", "--set", "local_baseline=false")),
     ("start", 0.3, signal.SIGINT, ("--executor", "local")),
     ("round 1/400", 0.0, signal.SIGHUP, ("--executor", "local")),
-    ("without exchange: round", 0.0, signal.SIGINT, ("--executor", "local", "--set", "rounds=3")),
+    ("baseline: round", 0.0, signal.SIGINT, ("--executor", "local", "--set", "rounds=3")),
 ]
 
 
@@ -188,9 +184,7 @@ def test_a_signal_at_any_moment(
 def test_ctrl_c_in_a_terminal_reaches_every_process_of_a_run_on_ray(
     moment: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
-    # a fast start has imported torch before anybody could see it
-    start = "plain" if moment == "importing torch" else "fast"
-    with in_terminal(tmp_path, short, synthetic_cache, "--ray-start", start) as (run, press):
+    with in_terminal(tmp_path, short, synthetic_cache) as (run, press):
         run.until((tmp_path / "out" / "state").exists if moment == "first state" else moment)
         time.sleep(0.5)
         sent = time.monotonic()

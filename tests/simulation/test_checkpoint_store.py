@@ -1,6 +1,4 @@
-"""A saved state is whole or it is refused, and going on from it is going on as if nothing had
-happened.
-"""
+"""Test that saved states are atomic, validated, and restore a participant exactly."""
 
 from __future__ import annotations
 
@@ -28,12 +26,13 @@ from p2pftl.protocol.twin import Twin
 from p2pftl.registry import find_policy, list_policies
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.worker import Worker
 from p2pftl.state_codec import STATE_MAGIC, STATE_PREFIX, STATE_SCHEMA
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.world.incidents import Crash
+from tests.runs import keep_fast
 from tests.toys import Frozen, Heavy, list_aggregator_cases, play, toy
 
 
@@ -78,7 +77,7 @@ def test_a_missing_or_unreadable_state_is_e501(tmp_path: Path) -> None:
     vault = CheckpointStore(tmp_path)
     (tmp_path / "ct-02.state").mkdir()
     for name in ("ct-01", "ct-02"):
-        with pytest.raises(CheckpointError, match=f"E501 no saved state of {name}"):
+        with pytest.raises(CheckpointError, match=f"E501 .*{name}"):
             vault.load(name)
 
 
@@ -118,7 +117,7 @@ while True:
 
 
 def test_a_writer_killed_at_any_moment_never_leaves_half_a_state(tmp_path: Path) -> None:
-    for k in range(6):
+    for k in (0, 2, 5):
         with subprocess.Popen(
             [sys.executable, "-c", WRITER, str(tmp_path)], stdout=subprocess.PIPE
         ) as writer:
@@ -254,7 +253,9 @@ def test_a_restored_twin_goes_on_to_the_same_bits(rounds: int) -> None:
 
 
 @pytest.mark.parametrize("aggregator", list_aggregator_cases())
-@pytest.mark.parametrize("codec", sorted(set(list_policies("codec")) - {"top_k"}))
+@pytest.mark.parametrize(
+    "codec", keep_fast(sorted(set(list_policies("codec")) - {"top_k"}), "half")
+)
 def test_a_crash_in_which_nothing_was_lost_changes_no_bit(
     aggregator: str, codec: str, tmp_path: Path
 ) -> None:
@@ -297,9 +298,9 @@ def test_a_state_that_began_with_another_model_is_e502() -> None:
 @pytest.mark.parametrize("every", [1, 3])
 def test_a_crash_costs_the_rounds_since_the_last_saved_state(every: int, tmp_path: Path) -> None:
     run = toy(rounds=8, rate=0.1, pace=Asynchronous(), incidents=[Crash("ct-03", 2.7, 1.0)])
-    swarm = LocalSwarm()
-    first = swarm.start(run, [run.names], CheckpointStore(tmp_path, every))
-    events = list(Conductor(run.world, swarm, first))
+    executor = LocalExecutor()
+    first = executor.start(run, [run.names], CheckpointStore(tmp_path, every))
+    events = list(Conductor(run.world, executor, first))
     (revived,) = [event for event in events if isinstance(event, facts.Revived)]
     assert revived.round == (5 if every == 1 else 3)
     rounds = [

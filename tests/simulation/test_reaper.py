@@ -1,4 +1,4 @@
-"""Who is killed leaves nothing behind."""
+"""Test that a killed run leaves no processes or temporary files."""
 
 from __future__ import annotations
 
@@ -107,22 +107,14 @@ def test_the_runs_of_a_comparison_that_is_killed_end_too(
 
 
 MOMENTS = [
-    ("round 2/400", ("--ray-start", "fast")),
-    ("round 2/400", ("--executor", "local")),
+    pytest.param("round 2/400", ("--executor", "local"), marks=pytest.mark.slow),
     *(
-        pytest.param(moment, ("--ray-start", start), marks=pytest.mark.slow)
-        for moment, start in (
-            ("starting Ray", "fast"),
-            ("importing torch", "fast"),
-            ("starting Ray", "plain"),
-            ("importing torch", "plain"),
-            ("round 2/400", "plain"),
-        )
+        pytest.param(moment, (), marks=[pytest.mark.slow, pytest.mark.ray])
+        for moment in ("starting Ray", "importing torch", "round 2/400")
     ),
 ]
 
 
-@pytest.mark.ray
 @pytest.mark.parametrize(("moment", "arguments"), MOMENTS)
 def test_nothing_is_left_of_a_run_that_is_killed(
     moment: str, arguments: tuple[str, ...], tmp_path: Path, short: Path, synthetic_cache: Path

@@ -1,4 +1,4 @@
-"""A run that continues from a checkpoint ends as if it had never stopped."""
+"""Test that a simulation resumed from a checkpoint equals an uninterrupted one."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ import pytest
 from p2pftl.events import Event
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
 from p2pftl.simulation.conductor import Conductor, incident_events
-from p2pftl.simulation.local import LocalSwarm
+from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.codecs import TopK
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import Epidemic
 from tests.protocol.test_device_link import UPGRADED, felt, ward
+from tests.runs import keep_fast
 from tests.toys import Outcome, Toy, Validated, make_outcome, play, storm
 
 POLICIES: Mapping[str, Mapping[str, Any]] = {
@@ -35,14 +36,14 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
     scripted = incident_events(run.world.timeline())
     while True:
         draw = None if shuffle is None else np.random.default_rng(shuffle + len(events))
-        swarm = LocalSwarm(shuffle=draw)
+        executor = LocalExecutor(shuffle=draw)
         checkpoint = history.load_newest()
         names = [name for name in run.names if checkpoint is None or name in checkpoint.files]
-        first = swarm.start(run, [names], CheckpointStore(folder / "revival"), checkpoint)
+        first = executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint)
         asked = iter(range(steps))
         conductor = Conductor(
             run.world,
-            swarm,
+            executor,
             first,
             scripted,
             pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
@@ -52,12 +53,12 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
         if not conductor.paused:
             break
         target = history.create_folder()
-        files = swarm.save_checkpoint(target)
+        files = executor.save_checkpoint(target)
         history.commit(Checkpoint(target, files, conductor.save_state()))
     return make_outcome(events, conductor)
 
 
-@pytest.mark.parametrize("steps", [3, 17, 50])
+@pytest.mark.parametrize("steps", keep_fast([3, 17, 50], 17))
 @pytest.mark.parametrize("policy", POLICIES)
 def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_path: Path) -> None:
     run = storm(**POLICIES[policy])
@@ -70,7 +71,13 @@ def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_
 
 @pytest.mark.parametrize(
     "run",
-    [felt(), felt(device_link=ward(arrivals=None, troubles=UPGRADED)), felt(pace=Asynchronous())],
+    [
+        felt(),
+        pytest.param(
+            felt(device_link=ward(arrivals=None, troubles=UPGRADED)), marks=pytest.mark.slow
+        ),
+        pytest.param(felt(pace=Asynchronous()), marks=pytest.mark.slow),
+    ],
     ids=["repaired", "upgraded", "asynchronous"],
 )
 def test_devices_and_arriving_studies_continue_too(run: Toy, tmp_path: Path) -> None:

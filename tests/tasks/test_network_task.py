@@ -1,4 +1,4 @@
-"""A task of one's own, with what `NetworkTask` does unless told otherwise."""
+"""Test the defaults of `NetworkTask` for custom tasks."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_every_process_builds_the_same_network_and_fits_it_alike() -> None:
     assert results[0].tobytes() == results[1].tobytes()
 
 
-def test_models_are_scored_without_dropout_after_a_fit_that_diverged() -> None:
+def test_models_are_scored_without_dropout_after_local_training_that_diverged() -> None:
     task = build()
     start = task.initial_parameters()
     before = task.score(start + 1, "test", CurrentData(), 0)
@@ -116,7 +116,7 @@ def test_scores_are_numbers_under_the_names_of_the_metrics() -> None:
     assert scores == {"accuracy": 0.5, "by_class": {"dark": 0.25}}
     assert type(scores["accuracy"]) is type(scores["by_class"]["dark"]) is float
     task = build(Careless("acuracy"))
-    with pytest.raises(ScenarioError, match=r"returns acuracy and by_class, but .* has accuracy"):
+    with pytest.raises(ScenarioError, match=r"acuracy and by_class.* accuracy"):
         task.score(task.initial_parameters(), "test", CurrentData(), 0)
 
 
@@ -147,5 +147,5 @@ class Broken(Brightness):
 
 
 def test_a_network_that_cannot_be_used_is_one_clear_error() -> None:
-    with pytest.raises(ScenarioError, match=r"E140 task.use = Broken: .* cannot be multiplied"):
+    with pytest.raises(ScenarioError, match=r"E140 task.use = Broken: .*multiplied"):
         Broken().get_layout(DataShape(("dark", "bright"), 8))

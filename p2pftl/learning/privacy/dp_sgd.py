@@ -1,4 +1,4 @@
-"""DP-SGD for any task (Abadi et al. 2016; ALGORITHMS.md section 11).
+"""DP-SGD for any task (Abadi et al. 2016; docs/privacy.md).
 
 In each step every unit, a patient or an image, is in the batch with the same probability,
 independently of the others. The network sees each unit alone, so no layer and no loss can mix two.
@@ -70,7 +70,7 @@ class NoiseSource:
 def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
     """Return the sum, float64, of gradients [units, n], each scaled to a length of at most `clip`.
 
-    One that is not finite counts as 0: if it ended the fit, that would betray its unit.
+    One that is not finite counts as 0: if it ended the local training, that would betray its unit.
     """
     gradients = gradients.double()
     norms = torch.linalg.vector_norm(gradients, dim=1)
@@ -80,7 +80,7 @@ def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
 
 @dataclass
 class PrivateTraining:
-    """One fit by DP-SGD. Norm statistics stay as they are, because no noise covers them.
+    """Local training by DP-SGD. Norm statistics stay fixed, because no noise covers them.
 
     Attributes:
         network: network to compute with; its parameters are overwritten
@@ -89,7 +89,7 @@ class PrivateTraining:
         transfer: policy that may add a term to the loss
         key: seed, twin and round
         mechanism: units, sampling rate, clip and noise
-        source: random numbers, which no other fit may use
+        source: random numbers, which no other local training may use
     """
 
     network: FlatNetwork
@@ -107,7 +107,7 @@ class PrivateTraining:
     def run(
         self, start: Vector, plan: TrainingPlan, optimizer_state: FlatOptimizerState | None = None
     ) -> TrainingResult:
-        """Fit the network from `start`; the arguments are those of `train_network`.
+        """Train the network from `start`; the arguments are those of `train_network`.
 
         Raises:
             TrainingDiverged: E340 if the parameters are not finite

@@ -1,11 +1,11 @@
-"""A worker in a Ray actor.
+"""Ray actor that hosts a worker and its participants.
 
 One thread runs the participants; others receive orders and messages, send messages and report to
 the driver.
 
 Calls are batched: each brings all orders, messages or news of the last BATCH_DELAY seconds. A
-message counts as delivered as soon as it is in the actor of its receiver, even while that one fits:
-the receiver gets it before its next step, and its event queue puts all events in order.
+message counts as delivered as soon as it is in the actor of its receiver, even while that one
+trains: the receiver gets it before its next step, and its event queue puts all events in order.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ MAX_INLINE_BYTES = 100_000  # larger payloads go through Ray's object store
 
 @dataclass(frozen=True)
 class ActorFailure:
-    """An error in an actor, without the text of foreign exceptions, which may hold patient data."""
+    """Error in an actor, without the text of foreign exceptions, which may hold patient data."""
 
     error: P2pftlError
 
 
 @dataclass(frozen=True)
 class ActorLocation:
-    """Where an actor runs.
+    """Process and machine of an actor.
 
     Attributes:
         pid: process id
@@ -86,7 +86,7 @@ class ActorStep:
 
 @dataclass(frozen=True)
 class ActorNews:
-    """What happened in an actor since its last news.
+    """Steps and deliveries in an actor since its last report.
 
     Attributes:
         run: number of the start that the news belong to
@@ -177,7 +177,7 @@ class _Outbox:
 
 
 class WorkerActor:
-    """Runs a worker in its own process.
+    """Ray actor that runs one worker in its own process.
 
     Every method may be called at any time. Only one thread uses the worker.
 
@@ -379,7 +379,7 @@ class WorkerActor:
             return [envelope_id for envelope_id in message_ids if envelope_id in received]
 
     # The next three are called while no participant advances. They do not wait for the worker's
-    # thread, which may be computing a long fit.
+    # thread, which may be computing a long local training.
 
     def save_checkpoint(self, file: Path) -> dict[str, str] | ActorFailure:
         """Write the complete states of all participants in this actor to `file`."""
@@ -426,7 +426,9 @@ class WorkerActor:
     # ------------------------------------------------------------------ the worker's thread
 
     def _run_jobs(self) -> None:
-        """Run one job after the other; while there is none, compute fits that have started."""
+        """Run one job after the other; while there is none, compute local trainings that have
+        started.
+        """
         while True:
             fitting = self._worker.next_started_training if self._worker else ""
             try:

@@ -1,4 +1,4 @@
-"""The actors of a swarm: starts them, places them on machines, and ends them reliably."""
+"""Start, place and stop the Ray actors of an executor."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CUSTOM_RESOURCE_SHARE = 0.001  # small, because the resource only decides where 
 
 @dataclass
 class ActorRecord:
-    """An actor, and what the driver knows of it.
+    """Handle, placement and status of one actor.
 
     Attributes:
         actor: Ray's handle of the actor
@@ -142,7 +142,7 @@ class ActorRegistry:
         return self.start_actor(names[0], placement, dead.deaths + 1)
 
     def find_answering(self, numbers: Collection[int]) -> set[int]:
-        """Return which actors answer within ANSWER_TIMEOUT, also while they fit."""
+        """Return which actors answer within ANSWER_TIMEOUT, also while they train."""
         refs = {self.actors[number].actor.locate.remote(): number for number in numbers}
         if not refs:
             return set()

@@ -1,4 +1,4 @@
-"""Runs the participants as Ray actors, one for each worker group.
+"""Run the participants as Ray actors, one for each worker group.
 
 Messages go directly from actor to actor. The driver gets their headers, their times, and which of
 them have arrived. Actors never wait for each other. At each actor one call waits for news and
@@ -26,10 +26,10 @@ from p2pftl.protocol.event_queue import StepResult
 from p2pftl.protocol.security.keys import PrivateKeys
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.interfaces import (
+    ExecutorReport,
     MessageDelivered,
     ParticipantAdvanced,
     ParticipantsDied,
-    SwarmReport,
     T,
 )
 from p2pftl.simulation.ray.actor import ActorFailure, ActorMoves, ActorNews, MessageId
@@ -50,15 +50,14 @@ ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a mess
 MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
 
 
-class RaySwarm:
-    """Runs the participants as Ray actors.
+class RayExecutor:
+    """Executor that runs the participants as Ray actors.
 
     Args:
         run: identifier of the run, Ray's namespace for the names of the actors
         address: address of a Ray cluster; None starts one on this machine
         notice: shows in one line what the run waits for
         device: whether the actors use the GPUs of the cluster
-        fast_start: see `RayCluster`
 
     Raises:
         UsageError: E604 if the cluster cannot be reached
@@ -71,10 +70,10 @@ class RaySwarm:
         address: str | None = None,
         notice: Callable[[str], None] = lambda text: None,
         device: DeviceChoice = "auto",
-        fast_start: bool = False,
     ) -> None:
-        self.cluster = RayCluster(address, run, fast_start=fast_start)
+        self.cluster = RayCluster(address, run)
         self.notice = notice
+        self.device = device
         self._actors = ActorRegistry(self.cluster, device)
         self._actor_numbers: dict[str, int] = {}
         self._run = 0  # number of calls of `start`
@@ -83,7 +82,7 @@ class RaySwarm:
         self._moved: list[str] = []  # participants that got another actor since the start
         self._orders: dict[int, list[AdvanceOrder]] = {}
         self._awaited: dict[Any, int] = {}  # reference to the next news -> actor number
-        self._reports: list[SwarmReport] = []
+        self._reports: list[ExecutorReport] = []
         self._in_flight: dict[MessageId, str] = {}  # message -> receiver
         # messages that arrived before their sender reported them
         self._delivered_early: set[MessageId] = set()
@@ -114,9 +113,9 @@ class RaySwarm:
         return self._actors.locate(self._actor_numbers[name]).ray_machine
 
     def start_torch_import(self, worker_groups: Sequence[Sequence[str]]) -> None:
-        """Start the actors, and let those of twins import torch while the plan is made."""
+        """Start the actors, and let them import torch while the plan is made."""
         self._assign_actors(split_by_data_location(worker_groups, self.cluster.machines()))
-        for number in {number for name, number in self._actor_numbers.items() if name != CLOUD}:
+        for number in sorted(set(self._actor_numbers.values())):  # the cloud scores its model too
             self._actors[number].actor.import_torch.remote()
 
     def run_with_torch(self, function: Callable[[], T]) -> T:
@@ -143,7 +142,7 @@ class RaySwarm:
         store: CheckpointStore,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
-        """Start one actor for each worker group, see `Swarm.start`.
+        """Start one actor for each worker group, see `Executor.start`.
 
         Actors of an earlier start that still answer are used again.
 
@@ -307,7 +306,7 @@ class RaySwarm:
     def flush(self) -> None:
         self._send_orders()
 
-    def wait_for_reports(self) -> Sequence[SwarmReport]:
+    def wait_for_reports(self) -> Sequence[ExecutorReport]:
         self._send_orders()
         idle_since = time.monotonic()
         while not self._reports:
@@ -317,7 +316,7 @@ class RaySwarm:
             for ref in done:
                 self._handle_news(ref)
             if not done and time.monotonic() - idle_since > ACTOR_TIMEOUT:
-                self._find_lost_messages(set(self._in_flight))  # unless just a fit takes long
+                self._find_lost_messages(set(self._in_flight))  # unless training just takes long
                 idle_since = time.monotonic()
             if not self._reports:  # otherwise the next orders will follow from these reports
                 self._send_orders()
@@ -422,7 +421,7 @@ class RaySwarm:
         return vector
 
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
-        """Call `query` in the actor of a twin, see `Swarm.query_models`."""
+        """Call `query` in the actor of a twin, see `Executor.query_models`."""
         results: list[T] = self._ask_actor_of(name, "query_models", query)
         return results
 
@@ -563,7 +562,7 @@ class RaySwarm:
 def _translate_death() -> Iterator[None]:
     """Raise CheckpointError E610 if an actor dies while a paused run is saved.
 
-    The run goes on: the conductor hears of the death next, and revives the participants.
+    The run goes on: the conductor learns of the death next, and revives the participants.
     """
     try:
         yield

@@ -1,4 +1,4 @@
-"""Ends actors that are frozen, so that their participants can be revived.
+"""Kill unresponsive actors, so that their participants can be revived.
 
 A process that is stopped by a signal or swapped out keeps its connections, so Ray waits for it for
 ever.
@@ -26,7 +26,7 @@ MAX_SILENT_CHECKS = 24
 MAX_BUSY_CHECKS = 240
 """Number of checks in a row at which an actor of this machine does not answer, but computes.
 
-A fit may hold Python's lock for a while.
+Local training may hold Python's lock for a while.
 """
 
 

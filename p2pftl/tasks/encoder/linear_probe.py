@@ -1,4 +1,4 @@
-"""Scores an encoder on a domain, with a linear probe on its frozen features."""
+"""Evaluate an encoder on a domain, with a linear probe on its frozen features."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from p2pftl.tasks.encoder.model import UniversalModel, replace_encoder
 
 Floats = npt.NDArray[np.float64]
 PROBE_BATCH_SIZE = 64
-# There are few samples and many features. A penalty of 1 was worse, on phantoms that are not used
-# for any result in the docs.
+# There are few samples and many features. A penalty of 1 was worse, on synthetic CT that are not
+# used for any result in the docs.
 RIDGE_PENALTY = 10.0
 
 
@@ -39,7 +39,7 @@ class Domain:
 class EncoderProbe:
     """Compares an encoder with the initial one on a twin's images, by linear probes.
 
-    Apart from a twin's own classification fit, nothing else uses labels.
+    Apart from a twin's own supervised training, nothing else uses labels.
 
     Attributes:
         model: network for the computation, with decoder or head; its parameters are overwritten

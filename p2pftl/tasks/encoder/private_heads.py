@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -16,7 +16,6 @@ from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
-    PendingTraining,
     RoundWorkload,
     Teacher,
 )
@@ -100,7 +99,7 @@ class PrivateHeadTask(ClassificationTask):
         return [features] if self.receive_only else [features, *logits]
 
     def score_fine_tuned(self, vector: Vector) -> dict[str, list[float]]:
-        """Return the accuracy after fine-tuning on few labels (ALGORITHMS.md section 8).
+        """Return the accuracy after fine-tuning on few labels (docs/universal.md).
 
         Encoder and a new head are trained on a share of the twin's labels. Images and batches are
         the same for all encoders.
@@ -127,19 +126,10 @@ class PrivateHeadTask(ClassificationTask):
             for name, source in zip(FINE_TUNING_STARTS, (vector, self.start, random), strict=True):
                 start = replace_encoder(random, source[: self._universal.encoder_length])
                 with self._universal.limit_outputs(self.classes):
-                    training = task.train_locally(start, 0, CurrentData(), None)
-                    metrics = task.score(training.vector, "test", CurrentData(), 0)
+                    result = task.train_locally(start, 0, CurrentData(), None)
+                    metrics = task.score(result.vector, "test", CurrentData(), 0)
                 accuracies[name].append(round(float(metrics["balanced_accuracy"]), 7))
         return accuracies
-
-    @property
-    def batch_heads(self) -> bool:
-        """Always false: heads for different classes are fitted one by one."""
-        return False
-
-    def precompute_fits(self, pending: Iterable[PendingTraining]) -> set[str]:
-        """Do nothing, see `batch_heads`."""
-        return set()
 
     @cached_property
     def _encoder_probe(self) -> EncoderProbe:

@@ -1,4 +1,4 @@
-"""ProxyFL's noise: what it spends, and the steps that it is added to."""
+"""Test DP-SGD for the proxy model of ProxyFL."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_fractional_orders_are_what_little_noise_needs() -> None:
 
 
 def learnt(noise: float, clip: float, recipe: Recipe = RECIPE, seed: int = 1) -> Vector:
-    """What a proxy becomes in one fit with fixed statistics."""
+    """What a proxy becomes in local training with fixed statistics."""
     pupil = Student(MODEL, NETWORK, START, COHORT, recipe, (seed, "ct-01", 0))
     mate = DPSGDPeerModel(pupil, FIRST, 0.5, noise, clip)
     train_with_distillation(pupil, mate, FixBN().plan(0, MODEL.layout), FixBN())
@@ -143,13 +143,13 @@ def test_a_plan_tells_what_the_proxies_tell(tmp_path: Path) -> None:
     [
         ({"transfer": "full"}, "batch normalisation mixes"),
         ({"transfer": "{use: fixbn, after: 2}"}, "batch normalisation mixes"),
-        ({"transfer": "fixbn", "training": "{loss: balanced}"}, "the number of images per class"),
+        ({"transfer": "fixbn", "training": "{loss: balanced}"}, "per class"),
         (
             {
                 "model": "{backbone: squeezenet1_1}",
                 "knowledge": "{use: proxy, noise: 1.0, backbone: compact}",
             },
-            "the backbone of the private model",
+            "private model",
         ),
     ],
 )

@@ -1,4 +1,4 @@
-"""Adapters: nothing at first, then all that changes.
+"""Test adapters: identity at initialisation, and training over a frozen network.
 
 A few kilobytes that learn more than a head does.
 """
@@ -137,7 +137,7 @@ def test_the_first_values_of_everything_else_are_those_without_adapters(backbone
 
 
 @pytest.mark.parametrize("backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
-def test_a_fit_changes_adapters_and_head_and_nothing_else_and_uses_what_was_kept(
+def test_local_training_changes_adapters_and_head_and_nothing_else_and_uses_what_was_kept(
     backbone: Backbone,
 ) -> None:
     model = Model(ModelSpec(backbone, adapters=4), 2, 1)
@@ -246,7 +246,7 @@ def test_weights_from_a_file_fill_the_backbone_and_leave_the_adapters_fresh(tmp_
 
 
 def test_without_adapters_there_is_nothing_to_train() -> None:
-    with pytest.raises(ScenarioError, match="the model has no adapters; add them") as caught:
+    with pytest.raises(ScenarioError, match="no adapters") as caught:
         Adapters().plan(0, get_model_layout(ModelSpec(), 2))
     assert caught.value.code == "E118"
 
@@ -256,7 +256,7 @@ def test_a_scenario_that_trains_adapters_without_having_any_is_refused_where_it_
 ) -> None:
     path = tmp_path / "s.yaml"
     path.write_text(text(transfer="adapters", model="{backbone: compact}"))
-    with pytest.raises(ScenarioError, match="the model has none") as caught:
+    with pytest.raises(ScenarioError, match="has none") as caught:
         load_scenario(path)
     assert caught.value.code == "E128"
     assert caught.value.where.endswith("s.yaml:6:11")

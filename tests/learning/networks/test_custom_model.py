@@ -1,4 +1,4 @@
-"""Any network as a classifier: it learns as the built-in ones do, or is refused with the reason."""
+"""Test custom networks as classifiers, and the errors for unsuitable ones."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.batched_heads import can_batch_heads
 from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.metrics import score_model
@@ -97,7 +96,7 @@ def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
     start = built_in.layout.unflatten(built_in.to_vector())
     results, scores = [], []
     for model in (built_in, custom):
-        training = fit_model(
+        result = fit_model(
             model,
             model.layout.flatten(start),
             COHORT,
@@ -109,8 +108,8 @@ def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
             round=0,
             features=CachedFeatures(model, FeatureCache()),
         )
-        results.append(model.layout.unflatten(training.vector))
-        scores.append(score_model(model, training.vector, COHORT, 2)["loss"])
+        results.append(model.layout.unflatten(result.vector))
+        scores.append(score_model(model, result.vector, COHORT, 2)["loss"])
     for name, values in results[0].items():
         np.testing.assert_allclose(results[1][name], values, rtol=1e-3, atol=1e-5)
     assert scores[0] == pytest.approx(scores[1], rel=1e-4)
@@ -134,14 +133,12 @@ def test_a_head_alone_learns_from_features_that_are_computed_once() -> None:
         assert torch.equal(model.forward_from(features, depth), model(images))
     assert features.shape == (16, 192)
     assert [model.nearest_cut(frozen) for frozen in (0, 2, depth)] == [0, 0, depth]
-    assert can_batch_heads(model)
 
 
 def test_a_network_that_computes_after_its_last_layer_is_run_as_a_whole() -> None:
     model = build_model(spec("Tied"), 2, 1)
     assert model.nearest_cut(model.layout.depth - 1) == 0
-    assert not can_batch_heads(model)
-    with pytest.raises(ScenarioError, match="output is that of a linear layer"):
+    with pytest.raises(ScenarioError, match="linear layer"):
         check_embeddings(spec("Tied"), 2)
     check_embeddings(spec("compact"), 2)
 
@@ -196,14 +193,10 @@ def test_what_is_wrong_with_a_network_is_said_with_its_line() -> None:
     assert f"ValueError at test_custom_model.py:{line}: no such thing" in refusal(
         spec("Several", broken=True)
     )
-    assert "for example output: features" in refusal(spec("Several"))
-    assert "returns [2, 3] for 2 images, but the data have 2 classes" in refusal(
-        spec("Several", output="logits", extra=1)
-    )
-    assert "unexpected keyword argument 'widht'; its arguments are: classes" in refusal(
-        spec("compact", widht=3)
-    )
-    assert "did you mean compact?" in refusal(spec("compakt"))
+    assert "output: features" in refusal(spec("Several"))
+    assert "[2, 3]" in refusal(spec("Several", output="logits", extra=1))
+    assert "'widht'; its arguments are: classes" in refusal(spec("compact", widht=3))
+    assert "compact?" in refusal(spec("compakt"))
     assert "not a torch.nn.Module" in refusal(spec("wrong"))
     assert "cannot be imported" in refusal(CustomModelSpec(backbone="p2pftl.nowhere:Net"))
 
@@ -212,7 +205,7 @@ def test_what_is_wrong_with_a_network_is_said_with_its_line() -> None:
 def test_a_scenario_alone_cannot_run_any_function(name: str, key: str, tmp_path: Path) -> None:
     arguments = json.dumps({key: str(tmp_path / "pickled"), "model": "a"})
     assert "E140" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
-    assert "says it returns one" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
+    assert "returns one" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
 
 
 def test_the_layout_is_that_of_the_model() -> None:

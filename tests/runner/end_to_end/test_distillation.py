@@ -1,4 +1,4 @@
-"""Knowledge policies in a run of twins: what was heard in one round is learnt from in the next."""
+"""Test knowledge distillation between twins in whole runs."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from p2pftl.world.incidents import Crash
 from p2pftl.world.topologies import Complete
 from tests.history import check_history
 from tests.learning.blobs import blobs
+from tests.runs import keep_fast
 from tests.toys import Toy, play, toy
 
 prepare_torch()
@@ -81,7 +82,7 @@ def make_distilling_run(
 @pytest.mark.parametrize(
     "knowledge", [Mutual(), Mutual(keep="own"), Distil(), Distil(features=1), Similar()], ids=repr
 )
-@pytest.mark.parametrize("transfer", [Full(), Head()], ids=repr)
+@pytest.mark.parametrize("transfer", keep_fast([Full(), Head()], Head()), ids=repr)
 def test_a_run_is_the_same_whatever_the_order_and_every_twin_learns_from_the_others(
     knowledge: DistillationPolicy, transfer: Transfer, tmp_path: Path
 ) -> None:
@@ -93,7 +94,7 @@ def test_a_run_is_the_same_whatever_the_order_and_every_twin_learns_from_the_oth
     assert all((one.vectors[name] != alone.vectors[name]).any() for name in NAMES)
 
 
-def test_the_fit_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path) -> None:
+def test_the_training_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path) -> None:
     """Round 0 alone, round 1 with the three others as tutors: written out with learn_from."""
     knowledge = Distil()
     tasks = {name: Teach(knowledge)(name, 1, 0.0) for name in NAMES}

@@ -1,4 +1,4 @@
-"""What helps one method is there for all: alone, with a cloud, and in the intervals."""
+"""Test that methods and their baselines are evaluated under equal conditions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def run_skewed(folder: Path, **changes: Any) -> Ran:
     return ran
 
 
-def test_twins_without_exchange_keep_the_head_from_class_sums(tmp_path: Path) -> None:
+def test_twins_without_exchange_keep_the_closed_form_head(tmp_path: Path) -> None:
     local_baseline = run_skewed(
         tmp_path / "local_baseline", knowledge=HEAD, local_baseline=True
     ).summary["local_baseline"]

@@ -1,6 +1,4 @@
-"""The transfer ledger of whole runs: a gate that watches changes nothing, one that refuses keeps a
-bad neighbour out.
-"""
+"""Test the measured gain of each exchange, and gates that reject harmful neighbours."""
 
 from __future__ import annotations
 
@@ -48,7 +46,7 @@ class Aim(Pull):
         )
         return -common if self.name == BAD else common
 
-    def fit(
+    def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
     ) -> LocalTrainingResult:
         moved = (vector + self.rate * (self.goal - vector)).astype(np.float32)
@@ -65,7 +63,7 @@ class Aim(Pull):
 class Taught(Aim):
     """Its training loss is how many it was taught by."""
 
-    def fit(
+    def train_locally(
         self,
         vector: Vector,
         round: int,
@@ -73,7 +71,9 @@ class Taught(Aim):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        return replace(super().fit(vector, round, data, optimizer_state), loss=float(len(teachers)))
+        return replace(
+            super().train_locally(vector, round, data, optimizer_state), loss=float(len(teachers))
+        )
 
 
 @dataclass(frozen=True)
@@ -161,7 +161,7 @@ def test_watching_changes_no_byte_of_any_model_and_no_other_fact(
     "gate", [MeasuringGate(), GainGate(), GainGate(0.3, metric="accuracy")], ids=repr
 )
 @everywhere
-def test_the_weights_of_a_ledger_are_those_of_the_merge(
+def test_the_weights_of_a_record_are_those_of_the_merge(
     setting: Callable[[Any], Toy], gate: Any, tmp_path: Path
 ) -> None:
     made = setting(gate)
@@ -187,7 +187,7 @@ def test_the_weights_of_a_ledger_are_those_of_the_merge(
         assert not {entry["sender"] for entry in event.decisions} & set(merge.missing)
         assert all(entry["accepted"] == (not entry["reason"]) for entry in event.decisions)
     assert not any(event.weights for event in merged.values()), (
-        "every merge of anything is in the ledger"
+        "every merge of anything is recorded"
     )
 
 
@@ -212,7 +212,7 @@ def test_a_gain_is_what_the_loss_falls_by_if_that_update_alone_is_merged(tmp_pat
     outcome = play(made, tmp_path)
     fitted = {
         name: Aim(name, 1, 0.2)
-        .fit(Aim(name, 1, 0.2).initial_parameters(), 0, CurrentData(), None)
+        .train_locally(Aim(name, 1, 0.2).initial_parameters(), 0, CurrentData(), None)
         .vector
         for name in pair.names
     }

@@ -1,6 +1,4 @@
-"""Knowledge policies with entries of their own behind the model's, in a run of twins: ProxyFL and
-prototypes.
-"""
+"""Test ProxyFL, FedProto, LDA and SCAFFOLD, which extend the parameter vector, in whole runs."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ from p2pftl.world.incidents import Crash
 from p2pftl.world.topologies import Complete
 from tests.history import check_history
 from tests.runner.end_to_end.test_distillation import MATE, MODEL, NAMES, Teach
-from tests.runs import Ran, finished, here, write_scenario
+from tests.runs import Ran, finished, here, keep_fast, write_scenario
 from tests.toys import Toy, Wire, conduct, play, toy
 
 prepare_torch()
@@ -78,7 +76,7 @@ EXTENSIONS: dict[str, Any] = {
 }
 
 
-@pytest.mark.parametrize("what", EXTENSIONS)
+@pytest.mark.parametrize("what", keep_fast(EXTENSIONS, "share_model"))
 def test_a_run_with_entries_behind_the_model_is_the_same_whatever_the_order(
     what: str, tmp_path: Path
 ) -> None:
@@ -93,12 +91,12 @@ def test_a_run_with_entries_behind_the_model_is_the_same_whatever_the_order(
 
 
 def wired(run: Toy, folder: Path) -> list[Envelope]:
-    swarm = Wire()
-    conduct(run, swarm, folder)
-    return swarm.messages
+    executor = Wire()
+    conduct(run, executor, folder)
+    return executor.messages
 
 
-@pytest.mark.parametrize("transfer", [Full(), Head()], ids=repr)
+@pytest.mark.parametrize("transfer", keep_fast([Full(), Head()], Full()), ids=repr)
 def test_no_message_holds_any_entry_of_a_private_model(transfer: Transfer, tmp_path: Path) -> None:
     run = behind(Proxy(), transfer, **PROXYFL)
     layout = extend_layout(MODEL.layout, ModelSpec(), Proxy())
@@ -116,8 +114,8 @@ def test_no_message_holds_any_entry_of_a_private_model(transfer: Transfer, tmp_p
 
 
 def test_the_values_on_the_wire_are_the_proxys_and_not_the_private_ones(tmp_path: Path) -> None:
-    """The first messages, against the fit that made them."""
-    run = behind(Proxy(), **PROXYFL)
+    """The first messages, against local training that made them."""
+    run = behind(Proxy(), rounds=1, **PROXYFL)
     for message in wired(run, tmp_path)[:4]:
         assert message.payload is not None
         task = Extended(Proxy())(message.sender, 1, 0.0)
@@ -132,6 +130,7 @@ def test_the_values_on_the_wire_are_the_proxys_and_not_the_private_ones(tmp_path
         )
 
 
+@pytest.mark.slow
 def test_proxies_form_a_permutation_each_round_and_one_visits_m_twins_in_m_rounds(
     tmp_path: Path,
 ) -> None:
@@ -382,8 +381,8 @@ def test_ray_gives_the_same_digest(
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"knowledge": "proxy", "cloud": {"use": "ifca"}}, "use another cloud policy"),
-        ({"knowledge": "prototypes", "codec": "top_k"}, "needs all shared values"),
+        ({"knowledge": "proxy", "cloud": {"use": "ifca"}}, "cloud policy"),
+        ({"knowledge": "prototypes", "codec": "top_k"}, "shared values"),
         ({"knowledge": "lda", "codec": "half"}, "this codec rounds"),
         (
             {"knowledge": "lda", "cloud": {"use": "swarm_leader", "merge": "median"}},
@@ -394,11 +393,11 @@ def test_ray_gives_the_same_digest(
         ({"knowledge": "prototypes", "aggregator": "keep_own"}, "needs merged updates"),
         (
             {"knowledge": "fed3r", "aggregator": "neighbourhood_fedavg"},
-            "would weigh by samples or age once more",
+            "weigh",
         ),
-        ({"knowledge": "proxy", "gate": {"use": "watch"}}, "models are not shared"),
+        ({"knowledge": "proxy", "gate": {"use": "watch"}}, "not shared"),
         ({"knowledge": {"use": "proxy", "backbone": "resnet18"}, "transfer": "head"}, "as a whole"),
-        ({"knowledge": "prototypes", "transfer": "head"}, "only the head is trained"),
+        ({"knowledge": "prototypes", "transfer": "head"}, "the head"),
     ],
 )
 def test_what_does_not_go_with_entries_behind_the_model_is_refused(

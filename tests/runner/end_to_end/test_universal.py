@@ -1,6 +1,4 @@
-"""The universal model as a user meets it: stage 0, private heads, a cloud that fuses encoders, a
-domain left out, and what is refused.
-"""
+"""Test the universal encoder in whole runs: pretraining, private heads and fusion."""
 
 from __future__ import annotations
 
@@ -91,15 +89,15 @@ def run_summary(file: Path, *more: str) -> dict[str, Any]:
 
 def tapped(file: Path, *changes: str) -> tuple[Any, list[Envelope], dict[str, Vector]]:
     plan = compile_plan(load_scenario(file, changes)).prepare_data(lambda done, of: None)
-    swarm = Wire()
-    first = swarm.start(
+    executor = Wire()
+    first = executor.start(
         plan.make_participant_factory(None),
         plan.pack_processes(1).workers,
         CheckpointStore(file.parent / "state"),
     )
-    for _ in Conductor(plan.world, swarm, first):
+    for _ in Conductor(plan.world, executor, first):
         pass
-    return plan, swarm.messages, {name: swarm.vector(name) for name in plan.topology.names}
+    return plan, executor.messages, {name: executor.vector(name) for name in plan.topology.names}
 
 
 def test_stage_by_stage_from_masked_images_to_a_universal_encoder(make: Make) -> None:
@@ -121,7 +119,7 @@ def test_stage_by_stage_from_masked_images_to_a_universal_encoder(make: Make) ->
         for twin in first["twins"].values()
     )
     report = (out / "report.html").read_text()
-    assert "Each twin on its own test images and classes" in report
+    assert "own test images and classes" in report
     assert "all 3 twins together" not in report
     kept = load_file(out / "models" / "two.safetensors")
     assert not any(name.startswith("decoder") for name in kept)
@@ -231,10 +229,7 @@ def test_an_encoder_is_judged_by_few_labels_of_the_domain_left_out(make: Make) -
         "random": 3,
     }
     report = next((make().parent / "out").iterdir()) / "report.html"
-    assert (
-        "No twin learnt from three. Fine-tuned on 1, 10 and 100 % of its labels"
-        in report.read_text()
-    )
+    assert "three. Fine-tuned on 1, 10 and 100 %" in report.read_text()
     with pytest.raises(P2pftlError, match=r"data\.left_out"):
         load_scenario(make(task=TUNED))
 

@@ -1,4 +1,4 @@
-"""Ray on machines whose folders do not suit it."""
+"""Test Ray's temporary folder and token on machines with unusual folders."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_a_temporary_folder_that_cannot_be_written_is_one_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", "/proc/none")
-    with pytest.raises(UsageError, match=r"E605 Ray has no temporary folder .*; set TMPDIR to"):
+    with pytest.raises(UsageError, match=r"E605 .*TMPDIR"):
         create_private_folder()
 
 
@@ -46,6 +46,7 @@ def test_a_token_is_chosen_only_where_ray_cannot_write_one(
     assert len(os.environ["RAY_AUTH_TOKEN"]) == 64
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_a_run_needs_neither_a_home_nor_plain_letters(
     tmp_path: Path, short: Path, synthetic_cache: Path

@@ -162,7 +162,7 @@ def test_the_loss_of_the_policy_counts(model: Detector, start: np.ndarray) -> No
     )
 
 
-def test_a_fit_that_diverges_says_so(model: Detector, start: np.ndarray) -> None:
+def test_local_training_that_diverges_says_so(model: Detector, start: np.ndarray) -> None:
     wild = task(model, start, Recipe(optimizer="sgd", lr=100.0, batch=1, epochs=2))
     with pytest.raises(TrainingDiverged) as refused:
         wild.train_locally(start * np.float32(1e30), 0, CurrentData(), None)
@@ -189,6 +189,7 @@ def test_boxes_move_with_their_image() -> None:
     assert len(shift_image(image, there, 5, -2)[1].boxes) == 0
 
 
+@pytest.mark.slow
 def test_squares_are_found_after_a_few_steps(model: Detector, start: np.ndarray) -> None:
     cohorts = {"train": squares(24), "validation": squares(12, seed=1)}
     recipe = Recipe(optimizer="adam", lr=3e-3, batch=4, epochs=12, flip=True)

@@ -1,4 +1,4 @@
-"""Twins whose classes differ, with one encoder and one layout."""
+"""Test a shared encoder with private heads for different classes."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_large_head_with_unused_outputs_learns_as_a_small_one() -> None:
     )
 
 
-def test_the_model_counts_all_outputs_again_after_a_fit_and_a_score() -> None:
+def test_the_model_counts_all_outputs_again_after_local_training_and_a_score() -> None:
     one = task(2)
     one.score(one.train_locally(START, 0, CurrentData(), None).vector, "test", CurrentData(), 0)
     assert MODEL.outputs == MODEL.classes == 5
@@ -108,11 +108,6 @@ def test_fine_tuning_tells_encoders_apart_and_leaves_the_twin_as_it_was() -> Non
     assert tuned["start"] == tuned["random"] != tuned["end"]
     assert one.score_fine_tuned(learnt) == tuned
     assert MODEL.outputs == 5
-
-
-def test_heads_of_other_meaning_are_never_fitted_together() -> None:
-    assert not task(2).batch_heads
-    assert task(2).precompute_fits([]) == set()
 
 
 def test_two_twins_in_turn_learn_what_each_learns_alone() -> None:
