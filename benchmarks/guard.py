@@ -32,20 +32,21 @@ ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".cache" / "guard"
 ASPECTS = ("models", "digest", "summary", "report")
 # Upper limits by key, wherever the key stands, so that renamed sections are still found.
-LIMITS = {"rounds": 4, "steps": 2, "epochs": 1, "max_patients": 12, "slices": 4}
-FILE_SOURCE_LIMITS = {"size": 64}
-PATIENTS_PER_TWIN = 5
-MIN_PATIENTS = 24
+LIMITS = {"rounds": 3, "steps": 2, "epochs": 1, "max_patients": 6, "size": 128}
+SMALL_IMAGES = {"size": 64}  # for the data sources that allow them
+PATIENTS_PER_TWIN = 4
+MIN_PATIENTS = 16
 SHOWN_DIFF_LINES = 12
 WALL_TIME = re.compile(r"(?<=wall time\n)[\d:]+|[\d:]+(?= wall)")
 
 # One process runs all scenarios of a checkout, because importing torch takes longer than a run.
 DRIVER = """
-import json, sys
+import json, sys, time
 from p2pftl.cli.main import app
-for arguments in json.load(sys.stdin):
-    print("$ p2pftl", *arguments, flush=True)
-    app(arguments, standalone_mode=False)
+for name, arguments in json.load(sys.stdin):
+    started = time.monotonic()
+    app(["run", *arguments, "--executor", "local", "--quiet"], standalone_mode=False)
+    print(f"{name}: {time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
 """
 
 Results = dict[str, dict[str, str]]  # run -> aspect -> text
@@ -73,8 +74,9 @@ def shrink_scenario(document: dict[str, Any]) -> dict[str, Any]:
 def _apply_limits(value: Any, limits: Mapping[str, int]) -> Any:
     if not isinstance(value, dict):
         return value
-    if "path" in value or "manifest" in value:
-        limits = {**limits, **FILE_SOURCE_LIMITS}
+    if {"path", "manifest"} & value.keys() or str(value.get("use")).endswith("_boxes"):
+        value = {"size": SMALL_IMAGES["size"], **value} if "boxes" in value["use"] else value
+        limits = {**limits, **SMALL_IMAGES}
     return {
         key: min(part, limits[key])
         if key in limits and isinstance(part, int)
@@ -109,7 +111,12 @@ def prepare_runs(checkout: Path, *, variants: bool) -> Iterator[tuple[str, list[
 
 
 def read_run(folder: Path) -> dict[str, str]:
-    """Return each aspect of a run as text, without wall times and package versions."""
+    """Return each aspect of a run as text, without wall times and package versions.
+
+    A run that failed has no aspects.
+    """
+    if not (folder / "summary.json").exists():
+        return {}
     summary = json.loads((folder / "summary.json").read_text("utf-8"))
     digest = summary.pop("digest")
     del summary["wall_seconds"], summary["versions"]
@@ -155,7 +162,7 @@ def _git(folder: Path, *arguments: str) -> str:
 
 
 def run_checkout(source: str, *, only: str, variants: bool) -> Results:
-    """Run the scenarios of a checkout or revision with its own code; stop if one cannot run."""
+    """Run the scenarios of a checkout or revision with its own code."""
     with tempfile.TemporaryDirectory() as name:
         checkout, packages = Path(name, "checkout"), Path(name, "packages")
         copy_checkout(source, checkout)
@@ -167,24 +174,20 @@ def run_checkout(source: str, *, only: str, variants: bool) -> Results:
         prepared = prepare_runs(checkout, variants=variants)
         runs = {run: arguments for run, arguments in prepared if re.search(only, run)}
         commands = [
-            ["run", *arguments, "--executor", "local", "--quiet", "--out", f"runs/{run}"]
+            (f"{source} {run}", [*arguments, "--out", f"runs/{run}"])
             for run, arguments in runs.items()
         ]
         # A shared cache of synthetic images would hide changes of their generator.
         variables = {"PYTHONPATH": str(packages), "P2PFTL_CACHE": str(Path(name, "cache"))}
-        log = subprocess.run(
+        subprocess.run(
             [sys.executable, "-P", "-c", DRIVER],
             input=json.dumps(commands),
             cwd=checkout,
             env=os.environ | variables | {"OMP_NUM_THREADS": "1"},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
+            stdout=subprocess.DEVNULL,
             text=True,
-        ).stdout
-        failed = [run for run in runs if not (checkout / "runs" / run / "summary.json").exists()]
-        if failed:
-            parts = [part for part in log.split("$ p2pftl") if "\ndigest " not in part]
-            sys.exit(f"{source}: {len(failed)} runs failed{'$ p2pftl'.join(parts)}")
+            check=True,
+        )
         return {
             run: {
                 aspect: text.replace(name, "TMP")
@@ -217,10 +220,10 @@ def find_differences(before: Results, after: Results, aspects: Sequence[str]) ->
     """Yield a description of each difference. A renamed run is recognised by its models."""
     removed = {run: before[run] for run in before if run not in after}
     for run, new in after.items():
-        renamed = (name for name, old in removed.items() if old["models"] == new["models"])
-        old = before.get(run) or removed.pop(next(renamed, ""), None)
-        if old is None:
-            yield f"{run}: new run"
+        renamed = (name for name, old in removed.items() if old.get("models") == new.get("models"))
+        old = before[run] if run in before else removed.pop(next(renamed, ""), None)
+        if not (old and new):
+            yield f"{run}: " + ("new run" if new and old is None else "failed, see above")
             continue
         for aspect in aspects:
             if old[aspect] != new[aspect]:

@@ -37,6 +37,11 @@ def test_a_renamed_run_is_matched_by_its_models_and_a_missing_one_is_reported() 
     assert len(list(find_differences(before, renamed | {"new": {"models": "3"}}, ["models"]))) == 2
 
 
+def test_a_run_that_fails_on_both_sides_is_not_the_same(tmp_path: Path) -> None:
+    failed = {"s": read_run(tmp_path)}
+    assert list(find_differences(failed, failed, ASPECTS))
+
+
 def test_a_small_scenario_spans_the_virtual_time_of_the_original() -> None:
     def duration(document: dict[str, Any]) -> float:
         training = document["training"]
