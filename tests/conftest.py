@@ -34,11 +34,13 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """With several processes a file stays with one, and all that start Ray with the same, first
     because they take longest.
     """
-    on_ray = {item.path for item in items if item.get_closest_marker("ray")}
+    skips_slow = config.option.markexpr == "not slow"
+    selected = (item for item in items if not (skips_slow and item.get_closest_marker("slow")))
+    on_ray = {item.path for item in selected if item.get_closest_marker("ray")}
     items.sort(key=lambda item: item.path not in on_ray)
     for item in items:
         item.add_marker(pytest.mark.xdist_group("ray" if item.path in on_ray else str(item.path)))

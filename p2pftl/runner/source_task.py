@@ -26,9 +26,8 @@ from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.scenario.source_task import MEAN_MODEL, SourceTask
+from p2pftl.synthetic.sources.names import UNRENDERED
 from p2pftl.tasks.interfaces import DataShape
-
-SYNTHETIC_PREFIX = "phantom:"  # file names of samples that are drawn, not read
 
 
 @dataclass(frozen=True)
@@ -328,6 +327,6 @@ def _collect_study_keys(
         samples.update(sample for shard in shards for sample in (*shard.train, *shard.validation))
     seed = federation.scenario.seed
     return {
-        (seed, sample.patient) if sample.file.startswith(SYNTHETIC_PREFIX) else sample.location
+        (seed, sample.patient) if sample.file.startswith(UNRENDERED) else sample.location
         for sample in samples
     }

@@ -96,7 +96,7 @@ def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(tmp_path: Path) 
     leave = [{"kind": "leave", "twin": "ct-04", "at": 0.6}]
     ran = here(write_scenario(tmp_path, SECURE, incidents=leave), out=tmp_path / "run")
     assert ran.code == 0
-    assert "masks 3 of 7 sums aborted (3 too few neighbours)" in ran.out
+    assert "secure aggregation: 3 of 7 sums aborted (3 too few neighbours)" in ran.out
     assert "3 of 7 sums aborted" in ran.page
     assert "no twin can work out" in ran.page.partition("</header>")[0]
     assert ran.summary["secure_aggregation"]["aborted_by_twin"] == {
