@@ -32,10 +32,10 @@ ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".cache" / "guard"
 ASPECTS = ("models", "digest", "summary", "report")
 # Upper limits by key, wherever the key stands, so that renamed sections are still found.
-LIMITS = {"rounds": 3, "steps": 2, "epochs": 1, "max_patients": 6, "size": 128}
+LIMITS = {"rounds": 3, "steps": 2, "epochs": 1, "fine_tune": 1, "max_patients": 12, "size": 128}
 SMALL_IMAGES = {"size": 64}  # for the data sources that allow them
-PATIENTS_PER_TWIN = 4
-MIN_PATIENTS = 16
+PATIENTS_PER_TWIN = 5
+MIN_PATIENTS = 24
 SHOWN_DIFF_LINES = 12
 WALL_TIME = re.compile(r"(?<=wall time\n)[\d:]+|[\d:]+(?= wall)")
 
