@@ -63,7 +63,7 @@ def complete_cards(
 ) -> dict[str, dict[str, Any]]:
     """Return the cards of `describe_models` with the run's privacy and suspects so far."""
     guarantee, suspects = describe_guarantee(state), abbreviate_names(state.suspicion.suspects)
-    doubts = [f"suspected of lying in its run: {suspects}"] if suspects else []
+    doubts = [f"suspected attackers in its run: {suspects}"] if suspects else []
     return {
         twin: {**card, **guarantee, "caveats": card["caveats"] + doubts}
         for twin, card in cards.items()
