@@ -27,7 +27,6 @@ def write_atomically(
     """Write a file so that a reader finds either the old content or the whole new one.
 
     Args:
-        path: path of the file
         data: content, in one piece or in several; text is encoded as UTF-8
         mode: permissions of the file, before the umask is applied
         durable: whether to wait until the data is on the disk, so that it survives a power failure

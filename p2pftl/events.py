@@ -49,10 +49,7 @@ class RunPlanned(Event):
     """The plan of the whole run, before anything is trained.
 
     Attributes:
-        name: name of the scenario
-        seed: seed of the run
         rounds: rounds of each twin
-        classes: names of the classes
         synthetic: whether no patient data is used
         facts: `Plan.facts()`, see scenario/plan.py
         metrics: what is measured, as `MetricSet.to_list` gives it; the digest does not cover it,
@@ -80,8 +77,6 @@ class TwinReady(Event):
 
     Attributes:
         incarnation: 1, and one more for each revival of the twin
-        train: training samples
-        validation: validation samples
         test: test samples
         patients: patients with training samples
         labels: samples of each class
@@ -154,7 +149,6 @@ class MessageSent(Event):
     """A message was sent.
 
     Attributes:
-        to: name of the receiver
         round: round of the sender
         bytes: size with header, counted once at the sender even if the message is lost
         arrives: virtual time of arrival; None if the message is lost
@@ -175,7 +169,6 @@ class MessageReceived(Event):
     """A message was accepted and waits to be merged.
 
     Attributes:
-        sender: name of the sender
         round: round of the sender
         bytes: size of the message
         staleness: its age on arrival, virtual seconds
@@ -209,7 +202,6 @@ class UpdateRefused(Event):
     """The update filter rejected a model that arrived in a valid message.
 
     Attributes:
-        sender: name of the sender
         round: round of the sender
         reason: what is implausible about the model
     """
@@ -357,7 +349,6 @@ class CloudMerged(Event):
     """The cloud merged uploads and answered.
 
     Attributes:
-        round: round of the cloud
         twins: names of the twins that get an answer
         samples: training samples behind the uploads
         groups: twins that share a model; empty if there is one model for all
@@ -397,7 +388,6 @@ class DeviceChanged(Event):
         lifecycle: one of `gossip.interfaces.LIFECYCLES`
         quality: quality that the other twins are told, 0 to 1
         status: QA status: pass, warn, fail or stale
-        reason: why it changed
         health: component -> health from 0 to 1, None while unknown
     """
 
@@ -413,7 +403,6 @@ class StudiesArrived(Event):
     """A twin acquired new studies.
 
     Attributes:
-        images: number of new images
         held: images in its training set now
     """
 
@@ -507,7 +496,6 @@ class TwinDone(Event):
     """A twin finished its rounds.
 
     Attributes:
-        rounds: number of rounds
         model: hash of its final parameters
     """
 

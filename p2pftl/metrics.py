@@ -21,7 +21,6 @@ class Metric:
     """Declaration of a metric.
 
     Attributes:
-        key: its key in the results of an evaluation
         title: its name within a sentence; the words of the key if empty
         higher_is_better: False for losses and errors
         is_share: whether it is a share from 0 to 1, written in percent within sentences

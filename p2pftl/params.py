@@ -25,7 +25,6 @@ class ParameterLayout:
 
     Attributes:
         names: keys of the state dict
-        shapes: shape of each tensor
         kinds: "weight", "norm" (weight or bias of a normalisation module), "statistic" (its
             running mean or variance) or "sum" (a sum over a twin's images, which adds up over
             twins, so none of them gets a larger weight for having more images)

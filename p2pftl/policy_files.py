@@ -42,10 +42,6 @@ class PolicyFile(SourceLoader):
     """Python file that a scenario names, and the loader of its module.
 
     Unpickling it also imports the module, so that objects of its classes can be unpickled next.
-
-    Attributes:
-        path: path of the file
-        source: content of the file
     """
 
     path: str
@@ -98,12 +94,7 @@ class NetworkFile(PolicyFile):
 
 @dataclass(frozen=True)
 class OwnFunction:
-    """Function in a Python file beside the scenario, imported only where it is used.
-
-    Attributes:
-        file: the file
-        name: name of the function
-    """
+    """Function in a Python file beside the scenario, imported only where it is used."""
 
     file: NetworkFile
     name: str

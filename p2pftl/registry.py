@@ -40,11 +40,7 @@ class NestedPolicy:
 
 @dataclass(frozen=True)
 class FunctionOrName:
-    """Annotation for a field that holds a function of the user's own, or one of some names.
-
-    Attributes:
-        names: the names
-    """
+    """Annotation for a field that holds a function of the user's own, or one of some names."""
 
     names: tuple[str, ...] = ()
 

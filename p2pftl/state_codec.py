@@ -57,7 +57,6 @@ def unpack_state(data: bytes | memoryview, types: Iterable[type] = ()) -> Any:
     """Return the value that `pack_state` serialized.
 
     Args:
-        data: content of the file
         types: dataclasses that it may contain
 
     Raises:

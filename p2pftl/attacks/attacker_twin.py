@@ -39,7 +39,6 @@ class AttackerTwin(Twin):
         args: as for `Twin`
         attacks: all attacks of the run; those that name this twin are made in their order
         train: its true training data
-        classes: number of classes
         options: as for `Twin`
     """
 

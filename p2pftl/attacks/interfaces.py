@@ -75,8 +75,6 @@ class Attack(Protocol):
 
         Args:
             cohort: its true training data, which must not be changed
-            classes: number of classes
-            generator: source of random numbers
         """
         return cohort
 

@@ -56,7 +56,6 @@ class Candidates:
         Images are not augmented, and random patches, masks or regions are the same for all models.
 
         Args:
-            vector: parameters of the model
             round: round that it is from; the outputs of layers frozen then are computed once
         """
         task, network = self.task, self.task.model
@@ -88,10 +87,8 @@ class Candidates:
 
         Args:
             vector: parameters that training starts with
-            round: number of the round
             state: optimizer state after the last round
             inside: whether a patient is trained on, [patients]
-            seed: seed of this shadow model
 
         Raises:
             TrainingDiverged: E340

@@ -96,7 +96,6 @@ def bound_epsilon(members: Scores, others: Scores, delta: float, risk: float) ->
     Args:
         members: quantiles of the members
         others: quantiles of the other patients
-        delta: delta of the guarantee
         risk: probability that the bound is too high
     """
     level = risk / (2 * len(THRESHOLDS))

@@ -27,7 +27,6 @@ def add_bounds(rows: Sequence[Variant], file: Path) -> list[Variant]:
     A missing bound is the scenario of the first variant with that method.
 
     Args:
-        rows: the variants
         file: their scenario file, beside which the user's Python files lie
 
     Raises:

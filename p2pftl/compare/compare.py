@@ -84,7 +84,6 @@ class ComparisonOptions:
     """Options of a comparison or a sweep, as given on the command line.
 
     Attributes:
-        file: scenario file
         settings: changes to the scenario as KEY=VALUE
         seeds: a number of seeds, or a list: "5" or "1,4,9"
         jobs: runs at a time; if not given, one per core with the local executor, else one
@@ -92,7 +91,6 @@ class ComparisonOptions:
         baseline: variant that differences are taken to; the first if not given
         target: METRIC=VALUE or METRIC for learning curves and the time to the target
         bounds: whether to run the lower and the upper bound too
-        out: folder of the comparison
         quiet: whether to print the result only
         axes: axes of the grid of a sweep; empty for a comparison
         twins: names of the twins whose results count, separated by commas
@@ -214,17 +212,12 @@ class _Comparison:
     """State of a comparison while its runs are planned and run.
 
     Attributes:
-        options: options of the comparison
-        rows: the variants
         baseline: variant that differences are taken to
-        out: folder of the comparison
         lock: descriptor of the open lock file
-        interrupts: handler of Ctrl-C and signals
         all_cells: all runs, finished ones included
         fairness_notes: differences in the conditions to the baseline, by variant
         failed: reason by failed run
         trials: results of the trials that searched the settings of the variants
-        interrupted: whether the user interrupted it
     """
 
     options: ComparisonOptions
@@ -273,7 +266,6 @@ class _Comparison:
         """Run those of `cells` that are not finished, after their source tasks.
 
         Args:
-            cells: the runs
             split: data whose results are shown meanwhile, "test" or "validation"
         """
         missing = [cell for cell in cells if cell.summary is None]

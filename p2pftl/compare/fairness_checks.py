@@ -38,7 +38,6 @@ class FairnessConditions:
         studies: digest of the training and validation images, for synthetic ones with the scanner
             that acquires them
         split: digest of the images that each twin has
-        rounds: number of rounds
         budget: epochs or steps per round, and batch size
         settings: settings that help any method, by key: those of the task that do not change the
             first parameters, the loss, and what adapts a common model to a twin's own patients
@@ -160,8 +159,6 @@ def check_fairness(
     This builds the federation of every run, so that an invalid scenario is refused before any run.
 
     Args:
-        cells: all runs
-        baseline: name of the baseline
         bounds: name of the variant that each bound bounds, by name of the bound
 
     Returns:

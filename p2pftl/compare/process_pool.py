@@ -30,8 +30,6 @@ class FinishedProcess:
     """Result of the process of one run.
 
     Attributes:
-        cell: the run
-        exit_code: exit code of the process
         reason: last line of its output if it failed, else empty
         seconds: wall time
     """
@@ -51,7 +49,6 @@ class RunProcessPool:
         jobs: largest number of processes at a time
         lock: descriptor of the open lock file; the processes inherit it, so that the folder stays
             locked as long as one of them lives
-        running: processes that have not ended
     """
 
     executor: str
@@ -69,7 +66,6 @@ class RunProcessPool:
 
         Args:
             cells: runs, in the order in which they are started
-            interrupts: handler of Ctrl-C and signals
             on_progress: called every POLL_SECONDS with the running cells and None, and for each
                 process that ended with the running cells and its result
 

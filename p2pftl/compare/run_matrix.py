@@ -73,11 +73,7 @@ class Cell:
     """One run of a comparison: a variant with a seed.
 
     Attributes:
-        variant: name of the variant
-        seed: seed of the run
-        scenario: scenario of the run
         scenario_text: the resolved scenario as YAML
-        folder: run folder
         source: run of the source task, which must be finished before, if there is one
     """
 
@@ -164,7 +160,6 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
     `gossip-lda`. A variant that changes nothing gives it another name and place.
 
     Args:
-        file: scenario file
         settings: changes as KEY=VALUE, made in every variant
 
     Raises:
@@ -264,7 +259,6 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
     """Return one variant for each point of a grid.
 
     Args:
-        file: scenario file
         settings: changes as KEY=VALUE, made at every point
         axes: axes of the grid as "key=1,2,3", or "key,other=[1,4],[2,2]" for keys that change
             together
@@ -311,7 +305,6 @@ def load_first_point(file: Path, settings: Sequence[str], axes: Sequence[str]) -
     """Return the scenario at the first point of a grid; it may be invalid without these keys.
 
     Args:
-        file: scenario file
         settings: changes as KEY=VALUE
         axes: axes of the grid, none for a comparison
 
@@ -328,7 +321,6 @@ def choose_seeds(
     """Return the seeds of a comparison.
 
     Args:
-        file: scenario file
         settings: changes as KEY=VALUE
         requested: a number of seeds ("5") or a list of seeds ("1,4,9"); if not given, the `seeds`
             of the scenario, else DEFAULT_SEED_COUNT seeds. A number takes the seeds of the
@@ -373,8 +365,6 @@ def build_cells(
     """Return all runs, seed by seed, so that an interrupted comparison has whole seeds.
 
     Args:
-        rows: the variants
-        seeds: the seeds
         out: folder of the comparison
         apply_seed: function that returns the scenario of a variant for a seed
     """

@@ -31,7 +31,6 @@ class Trial:
     """One trial: a variant with some of its settings changed.
 
     Attributes:
-        name: name of the variant
         point: the changed settings
         variant: the variant with these settings, under the name of the trial
         metric: what it is judged by
@@ -48,7 +47,6 @@ class TrialResult:
     """Result of one trial.
 
     Attributes:
-        trial: the trial
         value: mean of the trial's metric over the twins, on their validation data; None if the run
             failed
         loss: mean loss on the same data; decides between equal values
@@ -63,11 +61,6 @@ class TrialResult:
 
 def make_trials(variant: Variant, tuning: TuningSection, folder: Path) -> list[Trial]:
     """Return the trials of one variant.
-
-    Args:
-        variant: the variant
-        tuning: what to search
-        folder: folder for the scenario of the variant
 
     Raises:
         ScenarioError: E118 if there are fewer combinations than trials
@@ -95,7 +88,6 @@ def choose_settings(
     A variant without a finished trial keeps its settings.
 
     Args:
-        variants: the variants
         trials: trials of all variants
         cells: the run of each trial
     """

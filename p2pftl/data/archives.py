@@ -40,7 +40,6 @@ class _Directory(NamedTuple):
     """An open zip file.
 
     Attributes:
-        zipped: the file
         members: path -> entry of each file in it
         below: path of a file or folder -> the files that it is or holds
     """
@@ -106,7 +105,6 @@ def open_file(path: Path, where: str, cap: int) -> BinaryIO:
     """Open a regular file, or a member of a zip file, for reading.
 
     Args:
-        path: the file
         where: description of the file, for error messages
         cap: most bytes that it may have
 

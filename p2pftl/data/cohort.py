@@ -32,9 +32,7 @@ class Sample:
     """Location and label of one image. Never leaves the machine of its twin.
 
     Attributes:
-        file: path of the image file or archive
         index: frame or row in the file
-        label: class number
         patient: local key of the patient; a split never divides a patient
         scanner: acquisition group ("SIEMENS B70f"), or "" if unknown
         split: "train", "val" or "test" if the data source fixes it, else ""
@@ -64,7 +62,6 @@ class Catalogue:
     """All samples of a data source, without pixels, before they are divided among the twins.
 
     Attributes:
-        samples: the samples
         classes: class names in label order, or names of the samples' targets
         synthetic: True if no real patient was involved
         unit: unit of the pixel values
@@ -102,8 +99,6 @@ class Shard:
     """The samples of one twin. No patient is in two parts, or in the shards of two twins.
 
     Attributes:
-        train: training samples
-        validation: validation samples
         test: test samples; the same for all twins, except with the data source `domains`
         own_test: those of `test` that are from the twin's own site
     """
@@ -246,7 +241,6 @@ class DataSource(Protocol):
         Args:
             shards: twin -> its samples
             scanners: twin -> its scanner
-            seed: seed of the run
             progress: called with the number of finished items and their total
         """
         return dict(shards)
@@ -293,9 +287,6 @@ class PatientSplit(Protocol):
 
         Args:
             patients: patient key -> samples
-            twins: names of the twins
-            classes: number of classes
-            seed: seed of the run
 
         Raises:
             DataError: E303 or E304 if that is impossible

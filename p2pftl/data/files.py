@@ -47,7 +47,6 @@ def list_files(root: str | Path, where: str = "") -> list[Path]:
     named or left out: `check_regular_file` refuses them.
 
     Args:
-        root: the folder
         where: description of it for error messages, if its path can name a patient
 
     Raises:

@@ -33,7 +33,6 @@ class Finding:
 
     Attributes:
         code: error code, "E3xx"
-        problem: what was found
         count: number of files, slices, series or patients with it
         total: their number in all, 0 if the note counts nothing
         unit: what is counted, in the plural

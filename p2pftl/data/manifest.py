@@ -64,7 +64,6 @@ class Manifest:
     """A table of images.
 
     Attributes:
-        rows: its lines
         findings: what was guessed in reading it
         id_field: field of SliceHeader that the ids of the rows are values of, "" for files
     """
@@ -80,7 +79,6 @@ def read_manifest(
     """Read a manifest, see `read_table`. Other columns are ignored.
 
     Args:
-        manifest: path of the table
         root: folder to which the column `file` is relative, None for the folder of the table
         targets: columns with numbers that are read instead of `label`
         allow_ids: whether one of ID_COLUMNS can stand in place of `file`

@@ -35,10 +35,8 @@ def write_detections(
     """Write images side by side, with green frames for true boxes and orange for predicted ones.
 
     Args:
-        cohort: the images
         rows: rows of the images to show
         predicted: predicted boxes of each of them, or empty
-        path: PNG file to write
     """
     layers = [[(boxes, PREDICTED_BOX_RGB)] for boxes in predicted] or [[] for _ in rows]
     images = [
@@ -54,7 +52,6 @@ def write_comparison(pair: Cohort, path: Path, title: str) -> None:
 
     Args:
         pair: cohort of two images, before and after a change
-        path: PNG file to write
         title: caption above all three
     """
     before, after = pair.images([0, 1])[:, 0]

@@ -59,7 +59,6 @@ class RecognisedData:
     """The data section of a scenario for a folder.
 
     Attributes:
-        use: name of the data source
         found: what the folder holds, in words
         path: folder that the source reads
         patients: number of patients; a lower bound if only a sample shows them

@@ -271,7 +271,6 @@ class ByScanner(PatientSplit):
 
         Args:
             groups: scanner groups that have patients
-            names: names of the twins
         """
         if self.twins is None:
             if len(groups) != len(names):
@@ -330,14 +329,11 @@ def split_into_shards(
     belongs to the site of one twin, in proportion to the other patients of the site.
 
     Args:
-        catalogue: all samples
-        twins: names of the twins
         split: divides the patients that are not in the test set among the twins
         test: fraction of the patients for the test set; ignored if the data source has a test part
             of its own (Sample.split)
         validation: fraction of each twin's patients for validation, at least one if the twin has
             three or more; ignored for a twin with samples of the source's "val" part
-        seed: seed of the run
         left_out_sites: names of further sites that get patients like a twin. Nobody trains on
             them: their shards have test samples only, which are in no other shard.
 
@@ -397,7 +393,6 @@ def _share_test_patients(
     that lack about as many, to one that lacks patients in all.
 
     Args:
-        test_patients: keys of the test patients
         assigned: site -> keys of its other patients
         strata: patient key -> name of its stratum
     """
@@ -440,7 +435,6 @@ def _draw_test_patients(
         patients: patient key -> samples
         strata: patient key -> name of its stratum
         fraction: fraction of the patients to draw
-        seed: seed of the run
         require_all_strata: refuse strata with a single patient
     """
     groups: dict[str, dict[str, Sequence[Sample]]] = defaultdict(dict)

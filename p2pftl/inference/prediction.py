@@ -90,7 +90,6 @@ def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Pr
     A file that cannot be read is left out and counted.
 
     Args:
-        model: the model
         paths: DICOM, pictures or NIfTI, as the model was trained on; files, folders or zip files
         masks: folder for the masks of a segmentation
 

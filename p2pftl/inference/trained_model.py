@@ -44,7 +44,6 @@ class TrainedModel:
     """A model that a twin has trained.
 
     Attributes:
-        path: its file
         card: what the file says of itself, see docs/models.md
         task: what it has learnt
         data: its classes, the size of its images, and its architecture
@@ -134,7 +133,6 @@ def load_model(path: Path, trust: bool = False) -> TrainedModel:
     recorded for the probe images.
 
     Args:
-        path: the file
         trust: let it call a function of any installed package, with arguments of its choice
 
     Raises:

@@ -42,7 +42,6 @@ class FeatureRequest:
     """Images of a cohort and the number of frozen layer groups they go through.
 
     Attributes:
-        cohort: the images
         depth: layer groups 0..depth-1 are frozen
         read: returns the images of some rows if they are not `cohort.images` (augmentation)
         view: key that identifies what `read` returns
@@ -109,8 +108,6 @@ class CachedFeatures:
         """Yield the features of the whole cohort in order, for a score.
 
         Args:
-            request: the cohort and the depth
-            vector: the model's parameters
             block: images per block; the last block may be smaller
         """
         layouts, matrix = self._get_or_compute(request, vector, block, padded=False)
@@ -221,7 +218,6 @@ class _FeatureLayout:
     Attributes:
         shape: shape without the batch
         strides: strides without the batch, in elements
-        device: device of the network
     """
 
     shape: tuple[int, ...]
@@ -242,7 +238,6 @@ class _CacheEntry:
     """What cached features are valid for.
 
     Attributes:
-        cohort: the cohort
         depth: number of frozen layer groups
         frozen: hash of the frozen values
         layouts: layout of the features for each batch size

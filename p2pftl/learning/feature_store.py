@@ -76,9 +76,7 @@ class FeatureStore:
         """Store a matrix [rows, ...] and return it.
 
         Args:
-            key: key of the matrix
             parts: blocks of its rows, in order
-            rows: number of rows
             row_bytes: bytes of one row
 
         Returns:

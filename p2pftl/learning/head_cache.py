@@ -23,9 +23,7 @@ class HeadCache:
     """Runs a network whose body is frozen, and computes the body once for each input.
 
     Args:
-        network: the network
         example: an input with two samples
-        settings: memory limit
 
     Attributes:
         store: the inputs of the head

@@ -115,10 +115,7 @@ class Task(Protocol):
         """Return the metrics of `vector` after `round`; empty if the split has no samples.
 
         Args:
-            vector: parameters of the model
             split: "validation" or "test"
-            data: the twin's current data
-            round: number of the round
         """
         ...
 
@@ -132,7 +129,6 @@ class Teacher:
     """A neighbour's model that was received since the last local training.
 
     Attributes:
-        name: name of the neighbour
         vector: the whole model, with the receiver's own values where the neighbour sent none
         weight: W_ij of the mixing policy
         samples: training samples of the neighbour

@@ -36,7 +36,6 @@ class Score(TypedDict):
     """Metrics of one model on one cohort; an undefined metric is None, never NaN.
 
     Attributes:
-        accuracy: fraction of correct predictions
         balanced_accuracy: mean recall over the classes that occur
         precision: macro average over all classes; 0 for a class that is never predicted
         recall: macro average over all classes; 0 for a class that does not occur
@@ -75,9 +74,6 @@ def score_model(
 
     Args:
         model: network to compute with; its parameters are overwritten
-        vector: parameters of the model
-        cohort: images and labels
-        classes: number of classes
         features: cache for the output of the first `depth` layer groups; it does not change the
             result
         depth: number of frozen layer groups
@@ -98,7 +94,6 @@ def iterate_logits(
 
     Args:
         model: network to compute with; its parameters are overwritten
-        vector: parameters of the model
         request: the cohort, and the number of frozen layer groups
         features: cache for the output of these groups; it does not change the result
     """
@@ -126,7 +121,6 @@ def score_logits(
 
     Args:
         logits: [N, classes]
-        cohort: images and labels
         with_predictions: whether to return the predictions for the single images too
         extra_metrics: further metrics to compute, by key
         log_priors: what is added to the logits of each class, [classes]

@@ -25,8 +25,6 @@ class FlatOptimizer:
     """An optimizer for one slice of the flat parameter vector.
 
     Attributes:
-        recipe: optimizer, momentum and weight decay
-        lr: learning rate of this slice
         values: parameters [n] float32, a view of the flat vector
         gradient: their gradient [n] float32, a view of the flat gradient
         state: moments [n] and, for Adam, the number of steps taken; empty at first

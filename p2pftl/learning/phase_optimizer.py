@@ -47,9 +47,7 @@ class PhaseOptimizer:
         """Create one optimizer for each slice of the vector with one learning rate and one age.
 
         Args:
-            network: the parameters and their gradients
             phase: names of the trained parameters, and factors on the learning rate
-            recipe: kind of optimizer and its settings
             state: optimizer state after the last phase
         """
         self._layout, self._state = network.layout, state or {}

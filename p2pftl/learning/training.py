@@ -55,13 +55,8 @@ def fit_model(
     Args:
         model: network to compute with; its parameters are overwritten
         start: parameters that training starts with
-        cohort: training images and labels
-        recipe: optimizer, batches and augmentation
         plan: which parameters are trained, phase by phase
         transfer: policy that may add a term to the loss
-        seed: seed of the run
-        twin: name of the twin
-        round: number of the round
         optimizer_state: optimizer state after the last round
         features: cache for the output of frozen layers; it does not change the result
         distillation: loss for learning from other models
@@ -109,9 +104,6 @@ class ClassificationObjective(Objective):
     """Batches of labelled images; what frozen layers make of them is computed once.
 
     Attributes:
-        model: the network
-        cohort: training images and labels
-        recipe: batches, augmentation and loss
         key: seed, twin and round
         features: cache for the output of frozen layers, None for no cache
     """

@@ -68,7 +68,6 @@ class Objective(Protocol):
         """Prepare for a phase of local training.
 
         Args:
-            phase: what is trained
             frozen: number of layer groups at the input whose output does not change in this phase
         """
         return
@@ -139,8 +138,6 @@ def train_network(
     Args:
         network: network to compute with; its parameters are overwritten
         start: parameters that training starts with
-        objective: batches and loss of the task
-        recipe: optimizer and batches
         plan: which parameters are trained, phase by phase
         transfer: policy that may add a term to the loss
         key: seed, twin and round
@@ -237,7 +234,6 @@ class BatchOrder:
 
     Attributes:
         objective: is told when a pass begins
-        recipe: size and number of the batches
         key: seed, twin and round
         steps: batches given so far
         epochs: passes begun so far
@@ -267,13 +263,8 @@ class _Training:
     """What all phases of local training have in common, and its running totals.
 
     Attributes:
-        network: network to compute with
-        objective: batches and loss of the task
-        recipe: optimizer and batches
-        transfer: transfer policy
         key: seed, twin and round
         anchor: trained parameters by name, as they were when training began
-        distillation: loss for learning from other models
         loss: sum of the losses of all samples seen
         samples: samples seen, repeats counted
     """

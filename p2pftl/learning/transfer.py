@@ -33,7 +33,6 @@ class Phase:
     """One phase of local training.
 
     Attributes:
-        trained: names of the parameters that are trained
         epochs: passes over the training images; None for the recipe's epochs or steps
         lr_factors: layer group -> factor on the recipe's learning rate; 1 if absent
     """
@@ -82,7 +81,6 @@ class Transfer(Protocol):
         """Return the loss to minimise.
 
         Args:
-            task_loss: loss of the task
             params: trained parameters by name
             start: their values before local training
         """

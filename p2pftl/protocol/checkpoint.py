@@ -121,7 +121,6 @@ class TwinState:
 
     Attributes:
         incarnation: number of the twin's start, 1 for the first
-        completed: number of completed rounds
         initial_model_id: see `identify_initial_model`
         size: number of parameters of the model
         ranges: elements that may differ from the initial model

@@ -54,11 +54,6 @@ class Cloud:
     arrive, their twins get the newest model, unless the cloud keeps several.
 
     Args:
-        coordinator: merges the uploads
-        settings: protocol that all participants of the run share
-        world: simulated links and outages
-        keys: its own private keys, and the public keys of all
-        layout: parameter layout of the model
         task: scores the cloud's own model on the common test images; None if it has none that is
             complete without the private parts of a twin
         initial: parameters that all twins start from, for the update filter; None to do without

@@ -69,7 +69,6 @@ class PreparableCoordinator(Protocol):
         """Return the coordinator, ready for one run.
 
         Args:
-            seed: seed of the run
             size: height and width of the twins' images, pixels
             weights: file with the initial weights; None if they are random
             twin_places: locations of all images that twins have; the coordinator must not use them

@@ -16,7 +16,6 @@ class CloudState:
     Attributes:
         completed: number of answers so far
         incarnations: highest known incarnation of each twin
-        memory: memory of the coordinator policy
     """
 
     completed: int

@@ -100,7 +100,6 @@ class ProtocolChangeDetector:
 
         Args:
             fingerprint: measured values, first those of `PROTOCOL_MEASURES`; may be empty
-            passes: whether the phantom passed
         """
         if not fingerprint or not passes:
             self.suspect = ()
@@ -133,11 +132,9 @@ class DeviceLink:
     """Simulates the scanner and the arriving studies of one twin.
 
     Args:
-        name: name of the twin
         device: the simulated scanner, None without one
         archive: the twin's studies, None for a fixed data set
         coupling: influence of the device on the learning
-        metrics: metrics of the task
         test: the test patients, None if they are not scanned anew
     """
 

@@ -28,11 +28,6 @@ class Endpoint:
 
     The size of a message, in events and on a simulated link, is that of its head and its payload.
     Signature and encryption do not count, as TCP and TLS do not; so no result depends on them.
-
-    Args:
-        keys: keys of the participant
-        settings: protocol settings of the run
-        world: simulates the links
     """
 
     def __init__(self, keys: ParticipantKeys, settings: ProtocolSettings, world: World) -> None:
@@ -101,8 +96,6 @@ class Endpoint:
         """Verify, decode and check a message; the update is None if it is refused.
 
         Args:
-            mailbox: mailbox of the receiver
-            envelope: the message that arrived
             t: time of arrival, virtual s
             check: raises MessageError for an update that the receiver cannot use
             round: round of the receiver

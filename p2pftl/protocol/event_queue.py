@@ -56,7 +56,6 @@ class Envelope:
 
     Attributes:
         sender: name of the participant at the other end of the link, whatever the header says
-        receiver: name of the receiver
         arrival_times: virtual arrival times, one per copy, ascending
         message_number: order among messages of one sender that arrive at the same instant
         head: prefix and header of the message
@@ -95,9 +94,7 @@ class StepResult:
     """Result of one step of a participant. Times are virtual seconds.
 
     Attributes:
-        name: name of the participant
         events: events of this step, for the log of the run
-        envelopes: messages to deliver
         next_event_at: time of its next event, inf if there is none
         earliest_send: earliest time at which it can send again if it receives no more messages
         reaction_time: shortest time from receiving a message to sending one, inf if a received
@@ -117,11 +114,7 @@ class StepResult:
 
 
 class Participant(Protocol):
-    """A twin or the cloud: a pure state machine. No I/O, no clock, no Ray.
-
-    Attributes:
-        world: simulated links and outages
-    """
+    """A twin or the cloud: a pure state machine. No I/O, no clock, no Ray."""
 
     world: World
 
@@ -188,7 +181,6 @@ class EventQueue:
 
         Args:
             t: virtual time, s
-            kind: kind of the event
             content: what `pop` returns with it, such as a message or a round number
             source: name of the sender, for messages
             order: order among events of one instant, kind and source; by default that of adding

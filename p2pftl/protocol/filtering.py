@@ -34,7 +34,6 @@ def filter_anomalous_updates(
     Args:
         updates: updates that the twin is about to merge
         messages: what they were made from
-        settings: protocol settings of the run
         layout: parameter layout of the whole model
         ranges: the n elements that the twin shares
         own: its values, [n]
@@ -72,8 +71,6 @@ def filter_uploads(
 
     Args:
         uploads: uploads by twin
-        settings: protocol settings of the run
-        layout: parameter layout of the model
         initial: all parameters that the twins started from; None if unknown
         may_disagree: whether a minority may point elsewhere
     """

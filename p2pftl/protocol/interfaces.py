@@ -51,7 +51,6 @@ class WeightedUpdate:
     """A received and decoded update, ready to be merged.
 
     Attributes:
-        sender: name of the twin that sent it
         round: round of the sender
         model: the sender's shared model, with one element for each of the receiver's
         weight: W_ij of the mixing policy, after the discount for staleness
@@ -146,7 +145,6 @@ class EdgeEnd:
 
     Attributes:
         degree: number of partners of that twin in the round
-        device_status: status of that twin's device
     """
 
     degree: int
@@ -291,7 +289,5 @@ class Partners(Protocol):
             me: name of the twin that chooses
             neighbours: names of its neighbours, sorted
             everyone: names of all twins, sorted, with `me` among them
-            round: number of the round
-            seed: seed of the run
         """
         ...

@@ -34,7 +34,6 @@ def align_update(
     Elements that the update does not contain keep the receiver's values.
 
     Args:
-        update: received update
         shared_ranges: elements of the model that the receiver shares
         own: the receiver's current values of these elements
         vector: all parameters of the receiver
@@ -52,11 +51,9 @@ def align_aggregator_state(
     """Return an aggregator's state for a twin that now shares other elements of its model.
 
     Args:
-        aggregator: aggregator that the state belongs to
         state: its state; arrays with one value per shared element are converted
         before: elements shared so far
         after: elements shared from now on
-        vector: all parameters of the twin
     """
     aligned = dict(state)
     for name, value in state.items():
@@ -103,14 +100,9 @@ def start_merge_trial(
     """Start the trial of a merge under a gate.
 
     Args:
-        gate: gate that accepts or rejects updates
-        metric: the gate's metric
-        task: task that measures the metric
-        vector: all parameters of the twin
         shared_ranges: elements of the model that the twin shares
         own: values of these elements before the merge
         data: the twin's studies; the metric is measured on those for validation
-        round: round of the twin
     """
 
     def score_vector(shared: Vector) -> float | None:
@@ -129,7 +121,6 @@ def compute_trial_cost(trial: MergeTrial, data: CurrentData, validation_images: 
 
     Args:
         trial: a trial whose merge is finished
-        data: the twin's studies
         validation_images: number of validation images if `data` lists none
     """
     if not trial.gate.can_reject:
@@ -145,9 +136,6 @@ def build_exchanged_event(
 
     Args:
         t: time of the merge, virtual s
-        name: name of the twin
-        round: round of the twin
-        trial: the finished trial
         weights: weight of each merged sender
         merged: values of the shared elements after the merge
     """
@@ -177,8 +165,6 @@ def build_merged_event(
 
     Args:
         t: time of the merge, virtual s
-        name: name of the twin
-        current: current round of the twin
         weights: weight of each merged sender
         answer: the cloud's model that replaced the shared elements, None without one
         updates: merged updates of peers

@@ -18,8 +18,6 @@ def check_claims(
 
     Args:
         update: received update, upload or answer
-        settings: protocol settings of the run
-        topology: graph of the twins
         proofs: how far the twins have come, as far as the receiver knows
 
     Raises:

@@ -25,9 +25,7 @@ class RoundState:
     """State of a twin's current round. Times are virtual seconds.
 
     Attributes:
-        number: number of the round
         degree: number of peers that the twin sends to
-        directed: whether the edges of the round are directed
         sent: whether local training has ended and the messages are sent
         expected_senders: peers whose messages the twin waits for
         arrival_times: arrival time of the twin's own message at each receiver
@@ -36,7 +34,6 @@ class RoundState:
         upload_number: message number of the upload, see `number_message`
         cloud_answers: received models of the cloud by their number
         bytes_sent: size of all messages sent in this round
-        training_samples: number of training samples
         device_status: status of the device that this round's messages carry
         withheld: whether the twin holds its update back, and merges none
         receives_only: whether the twin sends no update but merges those it receives
@@ -79,7 +76,6 @@ class StartedTraining:
     """Local training that has started in virtual time.
 
     Attributes:
-        round: number of the round
         data: the studies to train on
         teachers: received updates to distil from, empty without distillation
         shared_ranges: elements of the model that the teachers' updates contain
@@ -149,10 +145,8 @@ def draft_message_header(
         kind: "update" for peers, "upload" for the cloud
         t: time of sending, virtual s
         current: round of the sender
-        settings: protocol settings of the run
         layout: digest of the model's parameter layout
         ranges: elements of the model that the payload contains
-        payload: encoded values
         age: see `SharedModel`
         mass: see `SharedModel`
     """
@@ -216,7 +210,6 @@ def check_in_time(
     Args:
         update: received update or answer of the cloud
         current: current round of the receiver, None between two rounds
-        settings: protocol settings of the run
         completed: number of rounds that the receiver has completed
         retired: whether the receiver has ended its last round
 
@@ -287,7 +280,6 @@ def weight_updates(
     Args:
         updates: updates taken from the mailbox
         current: current round of the receiver
-        settings: protocol settings of the run
         t: time of merging, virtual s
         align: returns the values of an update for the receiver's shared elements
 

@@ -24,8 +24,6 @@ class PrivacyBudget:
     """Run a twin's DP-SGD training until its privacy budget is spent.
 
     Attributes:
-        task: what the twin learns
-        mechanism: units, sampling rate, clip and noise
         steps_per_crash: most steps that the twin can take after its last saved state
         file: holds `steps` as well, written before a model is sent; None for seeded noise. A run
             that continues from a checkpoint repeats rounds: with seeded noise to the bit, which

@@ -43,7 +43,6 @@ class PublicCopies:
         """Return the payloads of a round with their receivers, who know the same of this twin.
 
         Args:
-            codec: the codec
             vector: shared parameters of the twin
             receivers: names of the neighbours that get a message
             initial: initial values of the shared parameters, which all twins know
@@ -65,9 +64,6 @@ class PublicCopies:
         """Learn what an update says, and return the model to merge with weight W_ij.
 
         Args:
-            codec: the codec
-            sender: neighbour that sent the update
-            update: values in the update
             own: shared parameters of this twin
             initial: initial values of the shared parameters
             in_step: whether both ends merged the same updates before; else both start again from

@@ -53,7 +53,6 @@ class Offer:
         Args:
             view: what a receiver asks for
             neighbours: twins that can send to the receiver in this round
-            secure_aggregation: its settings
 
         Raises:
             MessageError: E430 if the sum would not hide these values, E431 if another view of the

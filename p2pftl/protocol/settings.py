@@ -39,15 +39,8 @@ class ProtocolSettings:
 
     Attributes:
         run: identifier of the run, part of every message
-        seed: seed of the run
-        rounds: number of rounds
         fine_tune: number of rounds of local fine-tuning at the end
         everyone: names of all twins, sorted
-        aggregator: merges the models of peers
-        codec: encodes the shared values of a model
-        mixing: weights the updates of peers
-        pace: decides how long a twin waits for its peers
-        partners: chooses the peers that a twin sends to
         cloud: timing of the exchange with the cloud, None without a cloud
         knowledge: distils from received models, None without distillation
         gate: measures the gain of each received update and may reject it, None without a gate
@@ -55,9 +48,7 @@ class ProtocolSettings:
         evaluate: number of rounds from one evaluation of the models to the next
         seconds_per_sample: training time per sample for a twin of speed 1, virtual s
         save_predictions: whether to record the predictions for each test image after the last round
-        metrics: metrics of the task
         keep_best: whether each twin keeps its best model besides the current one
-        encrypt: whether messages are encrypted
         secure_aggregation: pairwise pads on all values that twins send, None without
         saved_every: number of rounds from one saved state of a twin to the next
         max_samples: most training samples that each twin can have; no limit for others

@@ -101,11 +101,6 @@ class Twin:
     """Trains a model on the data of one scanner and exchanges it with other twins.
 
     Args:
-        name: name of the twin
-        task: what the twin learns
-        settings: protocol that all participants of the run share
-        world: simulated links and outages
-        keys: its own private keys, and the public keys of all
         device_link: the scanner and its studies, None for a fixed data set without a device
         speed: compute speed relative to a nominal scanner
         description: fields of the event TwinReady that describe the data and the scanner

@@ -26,7 +26,6 @@ def make_tag(name: str, /, *children: str, **attributes: object) -> str:
     """Build an HTML or SVG element.
 
     Args:
-        name: name of the element
         children: its content as HTML, not escaped
         attributes: its attributes, escaped; those that are None are left out. `class_` and
             `stroke_width` become class and stroke-width.
@@ -99,7 +98,6 @@ def make_html_table(
     Args:
         headings: one per column; a column of numbers has a heading that begins with ">"
         rows: cells as HTML
-        class_: CSS class
     """
     kinds = ["n" if heading.startswith(">") else None for heading in headings]
     top = "".join(

@@ -169,7 +169,6 @@ def describe_margin(metric: Metric, margin: float, confidence_interval: Any) -> 
     """Describe what exchange gained or cost.
 
     Args:
-        metric: the metric
         margin: mean difference, with exchange - without
         confidence_interval: its (lower, upper) limits, None if unknown
     """

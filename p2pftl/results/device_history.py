@@ -101,7 +101,6 @@ class DeviceHistory:
         scripted_incidents: (virtual seconds, description)
         model_flags: (virtual seconds, True if raised or False if cleared, reason)
         quarantines: start of the window -> quarantine
-        study_arrivals: images that arrived
         study_withdrawals: images that were removed or may be used again
         withheld_updates: rounds in which its twin sent no update
         adaptations: rounds in which only normalisation and head were trained

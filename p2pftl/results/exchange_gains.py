@@ -73,7 +73,6 @@ class ExchangeGains:
     """All measured exchanges of a run.
 
     Attributes:
-        has_gate: whether the twins have a gate
         metric: key of the metric that gains are measured by
         edges: (receiver, sender) -> statistics
         merge_gains: gain of each whole merge that was measured

@@ -64,8 +64,6 @@ class CurveBand:
     Attributes:
         x: round, virtual seconds or megabytes
         mean: mean over the twins
-        low: lowest value
-        high: highest value
         twins: number of twins with a value
     """
 
@@ -139,7 +137,6 @@ class RunHistory:
         rejected_trainings: local training runs that gave no usable parameters
         cloud_misses: (virtual seconds, twin) of each missing answer of the cloud
         crashes: crashes, scripted or not
-        revivals: restarts after a crash
         lost_twins: twins that were not restarted
         bytes_over_time: (virtual seconds, bytes sent by all so far)
         devices: twin -> history of its scanner, empty without devices

@@ -57,7 +57,6 @@ class EventRecorder:
         resumed: whether the events of a run that continues are recorded first, see `copy_event`
 
     Attributes:
-        event_count: number of recorded events
         size: their size in the file, bytes, without the first one: the plan of a run that continues
             may have more rounds
         checksum: CRC-32 of these bytes

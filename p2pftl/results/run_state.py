@@ -134,7 +134,6 @@ class TickerNote:
 
     Attributes:
         t: virtual seconds
-        tone: how good or bad the news is
         text: the message
         kind: consecutive messages of the same kind are counted as one; "" if never
         count: how often it came

@@ -72,7 +72,6 @@ class RunSummary:
             consensus_distance: mean squared distance of the twins' shared parameters from their
                 mean
             versions: package -> version
-            local_baseline: summary of the local-only baseline
             reasons: why status is not "done"
         """
         run_state = self.last_state
@@ -150,7 +149,6 @@ def compare_with_local_baseline(
     Args:
         twins: twin -> its summary, with exchange
         local_baseline: twin -> its summary in the baseline
-        metrics: all metrics of the task
 
     Returns:
         A dict with these keys. mean: of the baseline; margin: mean of (with - without) over the

@@ -23,7 +23,6 @@ class Refusals:
     Attributes:
         first: time of the first, virtual s
         last: time of the last, virtual s
-        count: their number
         receivers: who refused them
     """
 
@@ -42,7 +41,6 @@ class SuspicionTracker:
 
     Attributes:
         refusals: sender -> reason -> the refused messages
-        suspects: senders that are suspected
     """
 
     def __init__(self) -> None:

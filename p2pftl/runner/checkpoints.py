@@ -49,8 +49,6 @@ class RunSaver:
     """Event sink that decides when a run is saved, and saves it.
 
     Attributes:
-        folder: folder of the run
-        rounds: number of rounds of the run
         seconds: shortest time between two checkpoints, s; None for none
         stop_requested: returns whether the run has to end, so that it is saved now
         stop: rule that may end the run early
@@ -167,7 +165,6 @@ def find_resume_point(folder: Path, scenario: Scenario) -> ResumePoint | None:
     """Return the newest point from which a run can continue; None if it has to begin anew.
 
     Args:
-        folder: folder of the run
         scenario: the run as it shall be now, maybe with more rounds
     """
     file = folder / record.EVENTS_FILE
@@ -223,9 +220,7 @@ def replay_past_events(
     """Pass all events until `point` to the sinks, and record them again.
 
     Args:
-        point: where the run continues
         planned: its plan, which may have more rounds than before
-        dispatcher: passes the events on
 
     Returns:
         The wall seconds that the run took until then.
@@ -312,7 +307,6 @@ def check_same_data(folder: Path, now: events.RunPlanned) -> None:
     """Check that the data of the run in `folder` are still the same.
 
     Args:
-        folder: folder of the run
         now: the event that it would begin with today
 
     Raises:

@@ -18,10 +18,6 @@ class EarlyStopping:
 
     The models are compared once every twin that still runs has been evaluated again. All depends on
     the events alone, so a run that continues from a checkpoint ends in the same way.
-
-    Args:
-        stop: metric and patience
-        settings: protocol settings of the run
     """
 
     def __init__(self, stop: StopSection, settings: ProtocolSettings) -> None:

@@ -63,7 +63,6 @@ class OpenedSink:
     The sink is opened before its first event, and closed after the last one or when it fails.
 
     Args:
-        sink: the sink
         folder: folder for its files; created if it does not exist
     """
 

@@ -41,7 +41,6 @@ class ExchangeCheck:
 
     Args:
         lockstep: whether twins wait for each other's messages
-        incidents: the scripted incidents
         attackers: twins with a scripted attack; what they send or refuse does not count
     """
 

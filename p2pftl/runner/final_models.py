@@ -54,8 +54,6 @@ def save_final_models(
     Args:
         plan: plan of the run; `scenario.models` says which parameters are saved
         living: names of the twins that were not lost
-        executor: carries the twins
-        folder: folder of the files
         cards: twin -> what its files say of themselves, from `describe_models`
         constants: what all files hold besides, from `find_pretrained_constants`
         run_digest: digest of the run; None before its end, when twins may be busy with a local

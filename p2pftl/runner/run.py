@@ -76,7 +76,6 @@ def run_scenario(
     folder. Later the folder has the models and the events until then, and the run can be resumed.
 
     Args:
-        scenario: the scenario
         out: run folder; None for runs/NAME-TIME
         executor: "ray", or "local" for all twins in this process
         address: address of a Ray cluster, None to start one on this machine
@@ -153,9 +152,7 @@ class _ScenarioRun:
 
     Attributes:
         scenario: see `run_scenario`, also for the next ones
-        folder: folder of the run
         view: shows the run in the terminal
-        interrupts: handles the signals that end the run
         executor: carries the participants, None until it is started
         cores: number of cores that the executor has
         has_started: whether participants have started, so the folder holds results

@@ -56,7 +56,6 @@ class RunFolder:
 
     Args:
         path: the folder; None: runs/NAME-TIME
-        name: name of the scenario
         force: whether an earlier run in the folder may be replaced; other files never are
         resume: whether the run in the folder continues
 
@@ -221,7 +220,6 @@ def check_outside_scenario(out: Path, scenario: Path, what: str) -> None:
 
     Args:
         out: folder to be written
-        scenario: path of the scenario
         what: what is to be written, for the message
 
     Raises:

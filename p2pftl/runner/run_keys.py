@@ -26,7 +26,6 @@ def create_run_keys(state: Path, names: Sequence[str], given: Path | None) -> Ke
 
     Args:
         state: folder of the run's checkpoints
-        names: names of the participants
         given: folder with the user's keys, whose private keys are not copied; None for new keys
 
     Raises:

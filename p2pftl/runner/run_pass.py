@@ -44,8 +44,6 @@ class PassOutcome:
     """The results of one pass.
 
     Attributes:
-        summary: summary of its events
-        digest: digest of its events
         status: "done", "degraded", "interrupted" or "failed"
         consensus: consensus distance of the final models, None without any
         reasons: why the status is not "done"
@@ -73,11 +71,8 @@ class RunPass:
     """One pass over a plan.
 
     Attributes:
-        plan: plan of the run
         folder: folder of its events, models and checkpoints
-        executor: carries the participants
         cores: number of cores that the executor has
-        interrupts: handles the signals that end the run
         show_status: shows what the run waits for
         previews: folder for pictures of the studies, None for no pictures
         resume: continue from the last checkpoint in the folder

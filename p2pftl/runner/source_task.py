@@ -36,8 +36,6 @@ class SourceStage:
 
     Attributes:
         target: the scenario that starts from the source task
-        scenario: scenario of the source task
-        federation: federation of the source task
     """
 
     target: Federation
@@ -98,9 +96,6 @@ class SourceStage:
         """Return the target, set to start from the weights of the source task.
 
         The weights are written to a file in `folder`.
-
-        Args:
-            folder: folder of the source task's run
 
         Raises:
             UsageError: E619, if the run is not complete or of another scenario; E510, if the
@@ -228,7 +223,6 @@ def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
     """Return the summary of a source task's run.
 
     Args:
-        folder: folder of the run
         scenario: scenario that it must be a run of
 
     Raises:
@@ -270,7 +264,6 @@ def _load_source_model(
     The mean has the parameters that all twins have in the same shape; it is computed in float64.
 
     Args:
-        folder: folder of the models
         model: name of the twin, or "mean"
         attackers: scripted attackers, whose models are no part of the mean
 
@@ -314,8 +307,6 @@ def _collect_study_keys(
     """Return a key for each study: its place in a file, or for synthetic CT seed and patient.
 
     Args:
-        federation: the federation
-        only_test: only studies of the test split
         but_test: all studies except those of the test split
     """
     shards = federation.acquired_shards.values()

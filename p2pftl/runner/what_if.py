@@ -36,7 +36,6 @@ class RescanScores:
         now: metrics with the present protocol, by key
         then: metrics with the other protocol, by key
         images: number of validation slices
-        metrics: descriptions of the metrics
     """
 
     now: Mapping[str, Any]
@@ -49,8 +48,6 @@ def score_rescanned_slices(run: Path, name: str, now: Scanner, then: Scanner) ->
     """Score a twin's final model on its validation slices, scanned with two protocols.
 
     Args:
-        run: folder of the run
-        name: name of the twin
         now: scanner with the present protocol
         then: scanner with the other protocol
 

@@ -39,8 +39,6 @@ class Federation:
 
     Attributes:
         scenario: the scenario, without settings that the run does not use
-        world: topology, links and incidents
-        catalogue: all studies
         acquired_shards: samples that each twin acquired
         acquired_by: scanner that acquired them, by twin
         left_out_shards: test samples of the sites that nobody trains on, by site
@@ -163,9 +161,6 @@ class Federation:
 
         The cloud, and every twin that the scenario lets crash, have a process of their own, because
         a crash ends the whole process.
-
-        Args:
-            cores: number of processor cores
         """
         separate = [name for name in self.names if name == CLOUD or self.world.crashes(name)]
         speeds = {

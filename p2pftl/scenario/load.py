@@ -56,7 +56,6 @@ def load_scenario(
     folder, or at the working folder if the file exists only there.
 
     Args:
-        path: path of the file
         overrides: changes such as "training.lr=0.1", applied after those of the variant
         variant: name of the variant to return, None for the scenario itself
         method: name of a method that replaces that of the scenario, see `switch_method`

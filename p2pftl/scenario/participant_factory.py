@@ -342,9 +342,6 @@ def describe_twin(
     """Describe a twin by numbers and settings, without anything that identifies a patient.
 
     Args:
-        shard: samples of the twin
-        scanner: scanner of the twin
-        num_classes: number of classes
         simulated: whether the studies are simulated with `scanner`. For other studies, the
             description contains the scanners named in their headers or manifest.
         permuted: whether the twin numbers the classes in reverse order

@@ -44,10 +44,7 @@ def plan_privacy(
     """Return the noise and the steps of each twin; empty without the section `privacy`.
 
     Args:
-        scenario: the scenario
-        layout: parameter layout of the model
         shards: studies of each twin that trains
-        world: topology and incidents
 
     Raises:
         ScenarioError: E129 if delta is too large for a twin, or epsilon too small
@@ -128,10 +125,8 @@ def compute_max_epsilon(
     scenario count twice; other crashes are not included.
 
     Args:
-        scenario: the scenario
         layout: parameter layout of the private model
         shards: studies of each twin
-        world: topology and incidents
 
     Returns:
         An entry for the facts of the plan; empty if the proxies are trained without noise.

@@ -56,7 +56,6 @@ def pack_participants(
         isolated: participants that get a process of their own
         twins_per_process: number of twins per process. "auto" is one if cores and memory suffice,
             else as many as needed for one process per core.
-        cores: number of processor cores
     """
     count = len(speeds)
     if twins_per_process == "auto":

@@ -75,7 +75,6 @@ def audit_exchange(
 
     Args:
         settings: protocol of the run, with a linear aggregator
-        topology: its graph
         samples: training samples of each twin; 1 where they are missing
 
     Returns:

@@ -76,7 +76,6 @@ def _convert_value(value: Any, policy: Policy | None) -> Any:
     """Return a value as it is written in a scenario.
 
     Args:
-        value: value of a field
         policy: annotation of the field if it contains a policy, or several
     """
     if isinstance(value, Mapping):

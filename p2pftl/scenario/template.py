@@ -73,7 +73,6 @@ class Starter:
     """A starter scenario that was written.
 
     Attributes:
-        path: its file
         found: what the data folder holds, "" without one
         table: the table of labels or masks that was written beside it, if any
         todo: what the user must add before it can run, "" if nothing

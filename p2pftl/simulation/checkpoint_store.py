@@ -32,7 +32,6 @@ class CheckpointStore:
     leaves an incomplete one.
 
     Attributes:
-        folder: folder of the files
         every: number of rounds from one saved state to the next; the start counts as a round
     """
 
@@ -66,7 +65,6 @@ class Checkpoint:
     """The state of a whole run at one virtual time.
 
     Attributes:
-        folder: folder of its files
         files: name of the file with the state of each participant
         contents: what the run itself saved
     """
@@ -89,7 +87,6 @@ class CheckpointHistory:
     one continues from the one before.
 
     Attributes:
-        folder: folder of all checkpoints
         damaged: names of checkpoints that `load_newest` could not use
     """
 
@@ -113,7 +110,6 @@ class CheckpointHistory:
         """Make a checkpoint valid whose other files are written, and remove outdated ones.
 
         Args:
-            checkpoint: the new checkpoint
             keep: folders of older checkpoints to keep, besides the last one
 
         Raises:

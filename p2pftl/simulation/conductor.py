@@ -52,7 +52,6 @@ class ParticipantState:
         crashes: scripted crashes still to come
         incarnation: 1, and one more for each revival
         revivals: revivals after crashes that were not scripted
-        event_count: number of its events so far
         last_event_at: time of the latest of them
         lost: whether it crashed and could not be revived
     """
@@ -117,9 +116,7 @@ class Conductor:
     """Advance an executor through virtual time; iterating over it yields the events in order.
 
     Args:
-        world: links, incidents and topology
         executor: carries the participants, which have been started
-        first_steps: first step of each participant
         scripted: incident events that are known before the start
         max_held: number of held events above which participants far ahead have to wait
         pause_requested: asked again and again; once it returns True the iteration ends at one
@@ -131,7 +128,6 @@ class Conductor:
             the restored participants
 
     Attributes:
-        participants: state of each participant, by name
         paused: whether the iteration ended before the run did
         degraded: what was lost without being scripted, in words
         finished_at: virtual time at which the last twin was done or lost

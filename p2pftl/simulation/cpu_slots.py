@@ -22,7 +22,6 @@ class CpuSlots:
     """Slots for computing, shared by all processes that use the same folder.
 
     Args:
-        folder: folder of the lock files
         slots: how many processes may compute at the same time; 0: no limit
     """
 

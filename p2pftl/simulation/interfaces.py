@@ -30,7 +30,6 @@ class MessageDelivered:
     """A message has reached its receiver, or was lost.
 
     Attributes:
-        receiver: name of the receiver
         message_id: `Message.message_id`
         lost: whether the process of its sender or receiver died before the delivery
     """
@@ -74,18 +73,13 @@ class Executor(Protocol):
         """Build all participants, and return their first steps. May be called again.
 
         Args:
-            build_participant: builds a participant by name
             worker_groups: names of the participants; each group shares a process
-            store: where their states are saved
             checkpoint: continue from there; None: begin at virtual time 0
         """
         ...
 
     def save_checkpoint(self, folder: Path) -> dict[str, str]:
         """Save the complete states of all participants; only while none of them advances.
-
-        Args:
-            folder: folder for the files
 
         Returns:
             The name of the file with the state of each participant.
@@ -121,7 +115,6 @@ class Executor(Protocol):
         """Restore a participant from its last saved state, and return its first step.
 
         Args:
-            name: name of the participant
             incarnation: its new incarnation, higher than the last
             at: virtual time at which it continues
 

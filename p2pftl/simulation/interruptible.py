@@ -20,7 +20,6 @@ class InterruptibleExecutor:
     the conductor lose an event.
 
     Args:
-        executor: the executor that runs the participants
         allow_interrupt: returns a context in which Ctrl-C raises KeyboardInterrupt
     """
 

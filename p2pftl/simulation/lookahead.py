@@ -196,7 +196,6 @@ class Reachability:
     """Reachability between participants, with the lowest latencies in virtual seconds.
 
     Attributes:
-        twins: names of the twins
         links: receivers of each twin and their latencies; empty if the twins are a crowd
         crowd_latency: latency from every twin to every other; None if they have single links
         cloud_latency: latency to and from the cloud; None if there is no cloud
@@ -264,7 +263,6 @@ class SafeTimes:
         """Set what a participant reported.
 
         Args:
-            name: name of the participant
             earliest_send: earliest virtual time at which it sends if it receives nothing new
             reaction_time: shortest virtual time between receiving a message and sending one; inf if
                 it never sends earlier because of a message

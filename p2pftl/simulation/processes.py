@@ -33,7 +33,6 @@ def find_process(pid: int, created: float) -> Process | None:
     A process that has ended is not confused with a later one with the same id.
 
     Args:
-        pid: process id
         created: creation time, seconds since 1970
     """
     try:

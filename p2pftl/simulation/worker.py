@@ -54,8 +54,6 @@ class Worker:
     A state is saved after a round, as often as the checkpoint store says, and at the end.
 
     Args:
-        build_participant: builds a participant by name
-        store: where the states are saved
         short_training_time: if the last local trainings of all members took less than this
             together, in seconds, and the pace is synchronous, local training is computed in the
             step that begins it. This takes one call per round instead of two, but reports the
@@ -117,7 +115,6 @@ class Worker:
         """Build the participants `names` as they were, and return their steps.
 
         Args:
-            names: names of the participants
             files: for each participant the file that `save_checkpoint` wrote, maybe in another
                 worker
 
@@ -210,7 +207,6 @@ class Worker:
         """Build `name` again from its last saved state, and return its first step.
 
         Args:
-            name: name of the participant
             incarnation: its new incarnation, higher than the last
             at: virtual time at which it continues
 

@@ -114,8 +114,6 @@ class MergeTrial:
     """The trial of all updates of one merge.
 
     Attributes:
-        gate: the gate that decides
-        metric: the gate's metric
         score_vector: returns the metric of a vector of shared elements on the receiver's validation
             data, None if it cannot be measured
         own_vector: shared elements before the merge
@@ -140,8 +138,6 @@ class MergeTrial:
         """Return whether to merge the update of `sender`; one that cannot be measured is merged.
 
         Args:
-            sender: name of the sender
-            round: round of the sender
             vector: shared elements after a merge of this update alone
         """
         gain = self.measure_gain(vector)

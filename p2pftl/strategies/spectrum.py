@@ -39,8 +39,6 @@ def build_mixing_matrix(
     In a directed graph a twin receives from its in-neighbours, and degrees are in-degrees.
 
     Args:
-        graph: the topology
-        policy: the mixing policy
         device_statuses: status of each twin's device, where it is known
     """
     names = sorted(graph)
@@ -82,7 +80,6 @@ def summarize_graph(graphs: Sequence[Graph], policy: Mixing) -> dict[str, Any]:
 
     Args:
         graphs: the graph of a static topology, or those of some rounds of a time-varying one
-        policy: the mixing policy
 
     Returns:
         For several graphs, edges, diameter and connectedness are those of their union, degrees

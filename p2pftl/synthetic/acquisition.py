@@ -116,11 +116,7 @@ def simulate_acquisition(
 
     Args:
         hu: true anatomy [B, n, n] in HU
-        scanner: settings of the scanner
         pixel_mm: side of a pixel in mm
-        generator: source of the noise
-        geometry: geometry of the scanner
-        condition: faults of the hardware
         sectors: angular sectors of the noise. 1 is isotropic; 6 is directional as in a patient,
             which needs 256 pixels or more (at 128 the pixel grid aliases the direction away).
         dtype: dtype of the noise; float32 is twice as fast and gives different noise
@@ -167,8 +163,6 @@ def generate_added_noise(
         scanner: settings with which they were acquired
         factor: new dose divided by the old one
         pixel_mm: side of a pixel in mm
-        generator: source of the noise
-        geometry: geometry of the scanner
 
     Returns:
         [B, n, n] float32 in HU
@@ -204,10 +198,7 @@ def noise_sigma(
 
     Args:
         hu: images [B, n, n] in HU
-        scanner: settings of the scanner
         pixel_mm: side of a pixel in mm
-        geometry: geometry of the scanner
-        sectors: number of angular sectors
 
     Returns:
         The standard deviation in HU, [B, n, n], or [B, sectors, n, n] for the rays of each sector
@@ -258,10 +249,6 @@ def generate_noise(
         shape: [B, n, n]
         kernel: name of a built-in kernel, or an MTF
         pixel_mm: side of a pixel in mm
-        generator: source of the noise
-        geometry: geometry of the scanner
-        sectors: number of angular sectors
-        dtype: dtype of the noise
 
     Returns:
         [B, n, n], or the parts of each sector as [B, sectors, n, n]

@@ -29,7 +29,6 @@ def apply_artefacts(
     Args:
         images: [B, n, n] in HU
         anatomy: images [B, n, n] in HU from which the body is segmented
-        condition: faults of the hardware
         pixel_mm: side of a pixel in mm
         sample_mm: pitch of the detector channels at the isocentre in mm
     """

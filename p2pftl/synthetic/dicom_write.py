@@ -179,8 +179,6 @@ def create_ct_slice(
 
     Args:
         image: [n, n] in HU
-        scanner: settings of the scanner
-        study: patient and study
         number: number of the slice, from 1
         z_mm: position in mm, rising towards the head
         pixel_mm: side of a pixel in mm

@@ -76,7 +76,6 @@ def ring_peak(gain_error: float, kernel: str, r_mm: float) -> float:
     """Return the peak in HU of the ring that one faulty channel causes.
 
     Args:
-        gain_error: relative gain error of the channel
         kernel: kernel group
         r_mm: radius of the ring in mm
     """

@@ -36,7 +36,6 @@ def compute_current_factor(scanner: Scanner, diameter_mm: float, mu: float) -> f
     `scanner.modulation` (Gies et al., Med Phys 1999; 26: 2235).
 
     Args:
-        scanner: settings of the scanner
         diameter_mm: water equivalent diameter of the patient in mm
         mu: attenuation of water in 1/mm
     """

@@ -17,9 +17,6 @@ class RescannedTest:
     """Rescan the test patients whenever the settings of the scanner change.
 
     Args:
-        name: name of the twin
-        seed: seed of the run
-        shard: samples of the twin
         source: data source of the samples; it must know their true anatomy
         test: pixels of shard.test
     """

@@ -104,8 +104,6 @@ class AcquiredStudy:
     Attributes:
         number: number of the arrival, -1 for an initial study
         acquired_at: virtual time in s
-        scanner: settings of the scanner
-        condition: faults of its hardware
     """
 
     number: int = -1
@@ -127,7 +125,6 @@ class ArchivedPatient:
         key: local key of the patient
         part: "train" or "validation"
         label: most frequent label of its images
-        samples: its samples
         rows: rows of its images in the initial cohort of the part
     """
 
@@ -167,10 +164,6 @@ class StudyArchive:
         """Create the archive with the initial studies.
 
         Args:
-            name: name of the twin
-            seed: seed of the run
-            shard: samples of the twin
-            source: data source of the samples
             cohorts: pixels of shard.train and shard.validation
             scanner: scanner that acquired them
             arrivals: None if there are no new studies
@@ -232,7 +225,6 @@ class StudyArchive:
 
         Args:
             scanner: current settings of the scanner, None for the usual ones
-            condition: current faults of its hardware
             scanner_works: if False, the patient is not scanned
             class_shares: class number or name -> fraction of the arriving patients; the other
                 classes share the rest
@@ -428,12 +420,9 @@ def reacquire_patient(
     images stay as they are.
 
     Args:
-        source: data source of the samples
-        samples: samples of the patient
         stored: their images, as `usual` acquired them
         study: settings of the new study
         usual: scanner of the stored images
-        generator: source of the noise
 
     Returns:
         Pixels [k, n, n] in the unit of `stored`

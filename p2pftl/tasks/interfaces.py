@@ -338,8 +338,6 @@ class NetworkPolicy(Protocol):
         Args:
             cohort: training data of the twin
             rows: rows of the cohort to use
-            recipe: settings of the augmentation
-            generator: source of all random numbers
         """
         import torch
 
@@ -351,12 +349,7 @@ class NetworkPolicy(Protocol):
 
     @abstractmethod
     def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
-        """Return the loss of a batch, a scalar.
-
-        Args:
-            outputs: output of the network
-            targets: targets of the batch
-        """
+        """Return the loss of a batch, a scalar."""
         ...
 
     def make_example_targets(self, outputs: Tensor) -> Any:
@@ -370,7 +363,6 @@ class NetworkPolicy(Protocol):
 
         Args:
             outputs: logits, [B, classes, ...]
-            targets: targets of the batch
 
         Returns:
             bool of the shape of the logits; several classes are possible where the truth is unknown

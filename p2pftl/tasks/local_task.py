@@ -104,7 +104,6 @@ class LocalTask:
 
         Args:
             vector: parameters that training starts with
-            round: number of the round
             data: the twin's current data, with the rows that `mechanism` names
             optimizer_state: optimizer state after the last round
             mechanism: units, sampling rate, clip and noise
@@ -135,8 +134,6 @@ class LocalTask:
         """Return the batches and the loss of local training.
 
         Args:
-            cohort: training data
-            recipe: recipe of the round
             key: seed, twin and round
         """
         ...

@@ -32,10 +32,8 @@ def inspect_network(
     Importing torch takes about a second.
 
     Args:
-        task: what the twins learn
         data: classes and size of the data, and the section `model`
         knowledge: knowledge policy, which may add parameters
-        compute: computing settings of the scenario
         recipe: how it is trained; functions of the user's own in it are tried
 
     Raises:

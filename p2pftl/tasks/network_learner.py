@@ -132,7 +132,6 @@ class NetworkLearner(LocalTask):
     """Trains and scores the network of a task on a twin's own data.
 
     Attributes:
-        policy: the task: batches, loss and metrics
         preview_path: file for a picture of results in test data, None for no picture
         last_round: round whose test draws the picture
         extra_metrics: additional metrics by key
@@ -262,10 +261,6 @@ class NetworkObjective(Objective):
     """Batches and loss of a task, for local training.
 
     Attributes:
-        network: network of the task
-        policy: the task
-        cohort: training data
-        recipe: settings of the augmentation
         key: seed, twin and round
         head_cache: cache for phases that train the head alone, None for no cache
     """
@@ -321,11 +316,7 @@ class NetworkObjective(Objective):
 
 @dataclass(frozen=True, kw_only=True)
 class NetworkStudent(Student):
-    """The network of a task that learns from others, and its data.
-
-    Attributes:
-        policy: the task
-    """
+    """The network of a task that learns from others, and its data."""
 
     policy: NetworkPolicy
 

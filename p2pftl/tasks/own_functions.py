@@ -23,7 +23,6 @@ def try_functions(recipe: Recipe, network: object, data: DataShape) -> None:
     Args:
         recipe: `loss` and `augment` may be functions of the user's own
         network: the task, or settings of a classifier
-        data: classes and size of the data
 
     Raises:
         ScenarioError: E139 or E126 if one cannot be loaded, E140 if it fails, or returns something

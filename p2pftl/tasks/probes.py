@@ -50,7 +50,6 @@ def record_answers(
     """Return what a twin's learner answers for the probe images. Runs in the process of the twin.
 
     Args:
-        policy: what the twins learn
         data: classes and size of the data, and the section `model`
         task: the learner of the twin; its method `compute_outputs` is called
         vector: the model that answers
@@ -79,7 +78,6 @@ def measure_difference(
 
     Args:
         policy: what the model has learnt
-        data: classes and size of its data
         recorded: from `record_answers`
         outputs: of the network, [PROBE_COUNT, ...] each
 

@@ -160,7 +160,6 @@ def convert_to_seconds(incidents: Sequence[Incident], day_s: float) -> tuple[Inc
     """Return `incidents` with device days converted to virtual seconds.
 
     Args:
-        incidents: incidents of any kind
         day_s: length of a device day, virtual seconds
     """
     return tuple(

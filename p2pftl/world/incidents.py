@@ -225,13 +225,7 @@ class Absences:
 def draw_absences(
     incidents: Iterable[Incident], names: Sequence[str], seed: int
 ) -> tuple[Incident, ...]:
-    """Return `incidents` with the outages that random absences consist of.
-
-    Args:
-        incidents: incidents of any kind
-        names: names of the twins
-        seed: seed of the run
-    """
+    """Return `incidents` with the outages that random absences consist of."""
     drawn: list[Incident] = []
     for incident in incidents:
         if isinstance(incident, Absences):

@@ -32,7 +32,6 @@ def compute_positions(
     """Return name -> (x, y) in [0, 1], y downwards; the same for every round and every call.
 
     Args:
-        topology: the topology
         groups: twin -> region; twins of a region are kept together; by default `topology.groups`
     """
     order, regions = topology.order, topology.groups if groups is None else groups
@@ -63,7 +62,6 @@ def compute_bends(
     """Return how far each link is curved, relative to its length, so that it avoids other twins.
 
     Args:
-        edges: the links
         places: name -> (x, y) in [0, 1]
         clearance: distance to keep from other twins, in the same unit
     """
@@ -77,10 +75,7 @@ def sample_curve(start: Point, stop: Point, bend: float, pieces: int = 24) -> li
     """Return points of a quadratic curve; a straight one has only its ends.
 
     Args:
-        start: first point
-        stop: last point
         bend: distance of the curve's middle from the straight line, relative to its length
-        pieces: number of pieces
     """
     if not bend:
         return [start, stop]

@@ -26,11 +26,6 @@ from p2pftl.world.topology import CLOUD, Topology
 def check_incidents(incidents: Sequence[Incident], topology: Topology, *, cloud: bool) -> None:
     """Check that every incident can happen; all times are in virtual seconds.
 
-    Args:
-        incidents: incidents of the scenario
-        topology: graph and names of the twins
-        cloud: whether the scenario has a cloud
-
     Raises:
         ScenarioError: for the first invalid incident, with `where` like "incidents[3]": E120
             unknown twin or link; E121 ends before it begins, or comes after its twin has left for

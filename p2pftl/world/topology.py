@@ -223,7 +223,6 @@ def build_graph(
     """Return the frozen graph over `names`, with nodes and edges sorted.
 
     Args:
-        names: names of the twins
         edges: pairs of positions in `names`
         directed: whether a pair (a, b) means only that a sends to b
     """
@@ -246,8 +245,6 @@ def build_static_topology(
     """Return a static undirected topology.
 
     Args:
-        kind: name of the topology policy
-        order: names of the twins
         edges: pairs of positions in `order`
         links: see `Topology`
         groups: see `Topology`

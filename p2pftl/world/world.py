@@ -53,11 +53,8 @@ class World:
     It is frozen and picklable, and every method returns the same result for the same arguments.
 
     Attributes:
-        topology: the graph
         default_link: link between two twins, unless the topology has another
-        incidents: the scripted incidents
         cloud_link: link to the cloud; None: `default_link`
-        seed: seed of the run
     """
 
     topology: Topology
@@ -96,12 +93,8 @@ class World:
         numbers depend on (src, dst, round, seq) only.
 
         Args:
-            src: name of the sender
-            dst: name of the receiver
             sent_at: virtual time of sending
             size: bytes
-            round: round of the sender
-            seq: number of the message
             patience: seconds after which the sender gives up, if the link does not earlier
         """
         link, factor = self.link(src, dst), self._slow_factor(src, dst, sent_at)

@@ -97,7 +97,6 @@ def write_pages(
 
     Args:
         place: folder of a run or of twins, or one device log
-        names: the twins
         run: folder of the run that they belong to, whose plan has their limits; None if none
         out: folder to write to, None for `pages` in `place`
         days: days that the charts reach back

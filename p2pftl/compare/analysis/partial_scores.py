@@ -19,7 +19,6 @@ class PartialScores:
     """A metric by part and patient, the mean over the twins of a run.
 
     Attributes:
-        parts: names of the parts
         values: [parts, patients]; NaN where it is undefined
     """
 
@@ -31,7 +30,6 @@ class PartialScores:
 
         Args:
             weights: how often each patient counts [resamples, patients]; if not given, once
-            part: name of a part
         """
         values = self.values if part is None else self.values[[self.parts.index(part)]]
         if weights is None:

@@ -29,8 +29,6 @@ class LabelledPredictions:
         patient_index: patient of each item [K]
         true_classes: true class of each item [K]
         predicted_classes: class that each twin predicts for each item [twins, K]
-        patient_count: number of patients
-        class_count: number of classes
     """
 
     patient_index: Integers
@@ -71,7 +69,6 @@ class RunPredictions:
             class has the highest mean probability over the patient's images
         mixed_patients: number of patients that `by_patient` leaves out
         test_set_key: identifies the test set
-        patient_sites: site of each patient
         twin_sites: site of each twin; None for a twin that has the studies of all sites
         own_classes: by row of a twin in `by_image`, the classes that it predicts for the images of
             its own site, one byte each; only where they are not those in `by_image`
@@ -132,7 +129,6 @@ def join_predictions(
 
     Args:
         data: facts on the data in the plan of the run
-        classes: number of classes
         recorded: last recorded predictions by twin
         confusions: confusion matrix of the last score by twin, which the predictions must match
         twins: names of all twins, in the order in which `data` numbers their sites

@@ -22,7 +22,6 @@ class ReferenceLoss:
     """Loss of a variant against the reference.
 
     Attributes:
-        variant: name of the variant
         value: mean of the reference minus mean of the variant on the same seeds; below 0 the
             variant gains
         interval: 95 % bootstrap interval
@@ -38,8 +37,6 @@ class LossRatio:
     """Loss of one variant as a share of the loss of another.
 
     Attributes:
-        variant: name of the variant
-        other: name of the other variant
         losses: loss of each of the two
         share: loss of `variant` divided by that of `other`; None if `other` loses nothing
         interval: 95 % bootstrap interval of the share, if there is one
@@ -60,7 +57,6 @@ class LossRatio:
 
         Args:
             metric: title of the metric
-            reference: name of the reference
         """
         loss, other_loss = self.losses
         text = (
@@ -89,7 +85,6 @@ def compute_reference_loss(
     """Return the loss of a variant against the reference.
 
     Args:
-        variant: name of the variant
         values: values of the reference and of the variant on the same seeds
         resampled_means: their means in each resample [2, resamples]
     """
@@ -110,7 +105,6 @@ def compute_loss_ratio(
     undecided unless the whole interval lies on one side of a half.
 
     Args:
-        names: names of the two variants
         values: values of the reference and of the two variants on the same seeds
         resampled_means: their means in each resample [3, resamples]
     """

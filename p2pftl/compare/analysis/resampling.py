@@ -128,7 +128,6 @@ def draw_patient_weights(sites: tuple[int, ...], seed: int) -> Floats:
 
     Args:
         sites: site of each patient
-        seed: seed of the run
     """
     generator = make_generator(0, "patients", len(sites), seed)
     weights = np.zeros((BOOTSTRAP_ROUNDS, len(sites)))

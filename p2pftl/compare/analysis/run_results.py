@@ -45,7 +45,6 @@ class Evaluation:
     """Mean of a metric over all twins after one round.
 
     Attributes:
-        round: number of the round
         t: virtual time at which the last twin was scored, in seconds
         bytes: bytes sent until then
         value: mean of the metric
@@ -92,16 +91,10 @@ class RunResult:
     """Results of one run for the selected twins.
 
     Attributes:
-        variant: name of the variant
-        seed: seed of the run
         values: value of every metric, of PATIENT_METRICS and of COSTS; None where undefined
         evaluations: evaluations by metric, in the order of the rounds
-        classes: names of the classes
         confusion: confusion matrix summed over the twins; rows are true classes
-        synthetic: whether the images are synthetic
         status: status of the run, such as "done" or "degraded"
-        test_images: number of test images
-        metrics: metrics that were measured
         predictions: predictions for single images, if the run recorded them
         test_scores: last scores of each twin on its test images
         test_train_ratio: test images per training image; 0 for synthetic data, where every seed has
@@ -185,8 +178,6 @@ def collect_run_result(
     """Return the result of a finished run.
 
     Args:
-        variant: name of the variant
-        seed: seed of the run
         run_summary: content of its summary.json
         events: its events, in order
         selected_twins: twins whose results count; costs are always those of the whole run
@@ -293,7 +284,6 @@ def _average_evaluations(
 
     Args:
         curves: scores by twin
-        history: history of the run
         steps_over_time: time of each local training, and the steps of all twins until then
     """
     rounds: dict[int, dict[str, CurvePoint]] = defaultdict(dict)

@@ -31,7 +31,6 @@ class PairedComparison:
 
     Attributes:
         seed_count: number of seeds that both methods have
-        mean: mean of the differences
         interval: 95 % interval of the mean (Student's t); None for fewer than two seeds, or if all
             differences are equal
         p_value: two-sided p of the paired t test; None for fewer than two seeds
@@ -117,8 +116,6 @@ def compare_paired(
     """Compare two methods by their values on the same seeds, in the same order.
 
     Args:
-        values: values of the method
-        baseline: values of the baseline
         test_train_ratio: see `compute_standard_error`
 
     Raises:
@@ -197,9 +194,7 @@ def decide_verdict(
     """Return the conclusion that `comparison` supports.
 
     Args:
-        comparison: comparison of a variant with the baseline
         p_value: p value of its t test after Holm's correction
-        higher_is_better: whether a positive difference is an improvement
     """
     if p_value is None or comparison.seed_count < MIN_SEEDS:
         seeds = "1 seed" if comparison.seed_count == 1 else f"{comparison.seed_count} seeds"

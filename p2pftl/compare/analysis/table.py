@@ -57,7 +57,6 @@ class VariantRow:
     """Results of one variant for one metric.
 
     Attributes:
-        variant: name of the variant
         metric: key of the metric
         values: one value for each seed where the metric is defined
         interval: 95 % bootstrap interval of the mean
@@ -92,10 +91,8 @@ class TimeToTarget:
     others; if that makes the median undefined, it is None.
 
     Attributes:
-        variant: name of the variant
         target: the target in words
         reached: number of runs that reached it
-        runs: number of runs
         rounds: median number of rounds
         seconds: median virtual time
         bytes: median number of bytes sent
@@ -117,9 +114,7 @@ class ComparisonResults:
 
     Args:
         variants: the variants, in the order of the rows
-        runs: results of the finished runs
         baseline: variant that differences are taken to
-        selected_twins: twins whose results count
         reference: variant that losses are measured against, if any
         unequal_variants: variants whose conditions differ from those of the baseline
     """
@@ -292,8 +287,6 @@ class ComparisonResults:
 
         Args:
             metric: key of the metric
-            name: name of the variant
-            comparison: its comparison with the baseline, if there is one
             p_value: p value of the comparison after correction
         """
         values = tuple(self._get_values_by_seed(metric, name).values())
@@ -444,9 +437,7 @@ def _measure_time_to_target(
     """Summarize when the runs of a variant reached a target.
 
     Args:
-        name: name of the variant
         target: the target in words
-        runs: runs of the variant
         reached: the evaluation at which each run reached the target, None if it did not
         metric: key of the metric
     """

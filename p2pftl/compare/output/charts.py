@@ -36,7 +36,6 @@ class CurveBand:
     """Learning curve of a variant over all seeds.
 
     Attributes:
-        variant: name of the variant
         points: x, mean, lowest and highest value over the seeds
     """
 
@@ -82,8 +81,6 @@ def build_curve_band(
     At each x, the last value of every seed counts. The band begins where all seeds have a value.
 
     Args:
-        variant: name of the variant
-        runs: its runs
         metric: key of the metric
         get_x: function that returns the x coordinate of an evaluation
     """
@@ -132,7 +129,6 @@ def draw_learning_curves(
 
     Args:
         name: title of the metric
-        x_label: label of the x axis
         bands: colour index and curve of each variant
         width: width of the drawing in pixels
         height: height of the drawing in pixels
@@ -174,7 +170,6 @@ def draw_means_chart(name: str, rows: Sequence[tuple[int, VariantRow]], width: f
     """Draw one line per variant: each seed as a ring, the mean as a dot, its interval as a bar.
 
     Args:
-        name: title of the drawing
         rows: colour index and results of each variant
         width: width of the drawing in pixels
     """

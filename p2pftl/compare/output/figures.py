@@ -46,7 +46,6 @@ class VariantCurves:
 
     Attributes:
         curves: colour index, name, and points (x, mean, low, high)
-        x_label: name of the x axis
         y_label: name of the metric
         band_label: what lies between low and high
     """

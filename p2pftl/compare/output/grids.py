@@ -28,7 +28,6 @@ def render_grid_section(results: ComparisonResults, metric: str, title: str) -> 
     """Return the section of a sweep over numbers, or over two or more axes; else "".
 
     Args:
-        results: results of the sweep
         metric: key of the metric of the curves
         title: title of that metric
     """

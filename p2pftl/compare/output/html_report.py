@@ -50,7 +50,6 @@ class ComparisonInfo:
     """Facts on a comparison that the report shows beside the results.
 
     Attributes:
-        name: name of the scenario
         kind: "comparison" or "sweep"
         metric: metric of the learning curves and the target
         target: value of the metric to reach, if one was given

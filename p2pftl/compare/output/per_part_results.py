@@ -23,8 +23,6 @@ class PartRow:
 
     Attributes:
         metric: key of the metric
-        part: name of the part
-        variant: name of the variant
         mean: mean over seeds, twins and test patients
         interval: 95 % bootstrap interval of the mean, over seeds and patients
         difference_interval: the same for the difference to the baseline; None for the baseline

@@ -27,13 +27,10 @@ class PerTwinTest:
 
     Attributes:
         metric: key of the metric
-        variant: name of the variant
-        baseline: name of the baseline
         pairs: value of the variant and of the baseline by twin, each a mean over the seeds
         difference: mean of variant minus baseline; None without a twin
         p_value: two-sided p value of Wilcoxon's signed-rank test; None without a twin
         corrected_p: p value after Holm's correction over the rows; None without a twin
-        higher_is_better: whether a positive difference is an improvement
         title: name of a measure on a domain that was left out; empty for a metric of the run
     """
 

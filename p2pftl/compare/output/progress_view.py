@@ -28,7 +28,6 @@ class ComparisonProgress:
     Args:
         cells: all runs; those of source tasks come first
         jobs: number of runs at a time, for the estimate of the time left
-        quiet: whether to print nothing
         split: data whose results are shown, "test" or "validation"
         console: console to print to; the terminal if not given
         now: clock in seconds

@@ -54,8 +54,6 @@ class ListedSlice:
     """A CT slice of a patient.
 
     Attributes:
-        file: its file
-        header: its header
         row: the line of the table for it
         fingerprint: what it shares with its copies only; empty before its pixels are checked
         reasons: what was changed in it, or is in doubt

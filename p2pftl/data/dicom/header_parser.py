@@ -133,7 +133,6 @@ class HeaderParser:
             pixels: place of the pixels, None if the file has none
             frame: number of the slice in its file, from 0
             frames: number of slices that the file describes
-            oddities: what is unusual about the file
 
         Raises:
             DataError: E311..E326

@@ -40,7 +40,6 @@ def identify_patients(
     """Return a key of the patient of each slice, and what was guessed, once for each slice.
 
     Args:
-        headers: header of each slice
         names: patient of each slice as the user's table names it, "" if it does not
     """
     by_id: dict[str, list[SliceHeader]] = defaultdict(list)

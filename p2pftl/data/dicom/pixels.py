@@ -64,7 +64,6 @@ def read_hounsfield(
     HU = slope x stored + intercept (PS3.3 C.11.1), at least PADDING_HU, which padding gets too.
 
     Args:
-        header: header of the slice
         data: file to which the pixel offset of `header` refers
         where: description of the file, for error messages
 

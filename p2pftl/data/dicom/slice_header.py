@@ -22,9 +22,7 @@ class SliceHeader:
         slope, intercept: HU = slope * stored value + intercept
         padding: (lowest, highest) stored value that means "no measurement", or None
         transfer_syntax: UID of the encoding
-        vendor: manufacturer
         kernel: name of the reconstruction kernel, or "unknown"
-        kernel_group: group of the kernel
         kernel_text: the kernel as the header spells it; only to be compared
         thickness: slice thickness in mm, None if unknown
         spacing: distance (between rows, between columns) in mm, None if unknown

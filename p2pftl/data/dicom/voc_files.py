@@ -26,7 +26,6 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
     """Return the Pascal VOC files in `folder` that have at least one box.
 
     Args:
-        folder: folder of the files
         wanted: keys of the files to open; None for all
 
     Raises:

@@ -315,7 +315,6 @@ def mark_test_fold(samples: Sequence[Sample], folds: int, fold: int) -> tuple[Sa
     is the highest label of its images.
 
     Args:
-        samples: all samples
         folds: number of folds; 0 returns the samples unchanged
         fold: number of the test fold, from 1
 
@@ -437,7 +436,6 @@ def _scale_boxes(
 
     Args:
         edges: left, top, right, bottom of each box
-        image_size: width and height of the image
         size: side of the scaled image in pixels
         where: file of the boxes, for error messages
 

@@ -182,10 +182,8 @@ class Domains(DataSource):
 
         Args:
             catalogue: samples of all domains
-            twins: names of the twins
             test: fraction of the patients for the test set
             validation: fraction of the patients for validation
-            seed: seed of the run
 
         Raises:
             DataError: E304, E306
@@ -262,13 +260,9 @@ def make_twin_shards(
     """Return a shard per twin: its own domain, or its part of a common source.
 
     Args:
-        source: the data source
-        catalogue: samples of the source
-        twins: names of the twins
         split: divides the patients among the twins; not used with `domains`
         test: fraction of the patients for the test set
         validation: fraction of each twin's patients for validation
-        seed: seed of the run
         left_out_sites: see `split_into_shards`; not used with `domains`
 
     Raises:

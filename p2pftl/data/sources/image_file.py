@@ -76,7 +76,6 @@ def inspect_image(path: Path, where: str, stamp: tuple[int, ...]) -> ImageFacts:
     """Check the pixels of an image. The result is kept: a comparison plans many runs on one folder.
 
     Args:
-        path: the file
         where: description of it, for error messages
         stamp: see `stamp_file`
 
@@ -100,7 +99,6 @@ def read_grey_image(
     """Read one image as [size, size] uint8.
 
     Args:
-        path: the file
         where: description of it, for error messages
         size: side of the result in pixels
         deep_range: the values of a 16-bit image that become black and white

@@ -45,7 +45,6 @@ class _ListedVolume:
     """One of the volumes that a line of the table names.
 
     Attributes:
-        row: the line
         index: its position among the volumes of that line
         files: where it is
         fingerprints: what it shares with its copies

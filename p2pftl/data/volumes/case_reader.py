@@ -30,7 +30,6 @@ class CaseFiles:
     """The files of a case.
 
     Attributes:
-        volume: the volume
         masks: file -> "NIfTI", "RTSTRUCT" or "SEG"
     """
 
@@ -97,7 +96,6 @@ def read_case(files: CaseFiles, patterns: Patterns, labels: Mapping[str, int]) -
     """Read a volume and its masks.
 
     Args:
-        files: the files of the case
         patterns: pattern for the names of each structure
         labels: name -> number in masks of NIfTI files; empty if they have no names
 

@@ -36,7 +36,6 @@ class Case:
         where: description of the case, for error messages
         image: NIfTI file, or folder of a DICOM series
         mask: file, or folder of files; the folder of `image` if it holds both
-        patient: key of the patient
         site: name of the site, "" if unknown
         split: "train", "val", "test" or ""
         structures: names of the structures that count; empty for all that the masks have
@@ -56,7 +55,6 @@ class CaseList:
     """The cases of a data set.
 
     Attributes:
-        cases: the cases
         labels: name -> number in the masks, empty if the data set does not name its labels
         findings: what was guessed in reading the table
         names_patients: whether a table says which patient each case is of

@@ -26,7 +26,6 @@ class VolumeCohort:
             was not is unknown, not background
         spacing_mm: (z, y, x), the same for all volumes
         window: (centre, width) in HU, for scaling to [0, 1]
-        structures: names of the structures
     """
 
     volumes: Sequence[Volume]

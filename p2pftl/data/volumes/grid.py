@@ -30,8 +30,6 @@ def choose_grid(
     The axes stay parallel to those of the given grid, so that a tilted scan is not rotated.
 
     Args:
-        affine: affine of the given grid
-        shape: its shape
         spacing: distance of the voxels of the new grid along its axes in mm
     """
     lengths = np.linalg.norm(affine[:3, :3], axis=0)
@@ -96,7 +94,6 @@ def resample(array: Array, affine: Affine, grid: Affine, shape: Shape, dtype: An
 
     Args:
         array: values on the grid of `affine`
-        affine: affine of the array
         grid: affine of the result
         shape: shape of the result
         dtype: dtype of the result: int16 for an image, uint8 for a mask

@@ -46,8 +46,6 @@ def write_masks(
     Args:
         mask: uint8 on the voxels of `volume.read_voxels()`: 0, or the number of a structure from 1
         affine: voxel indices to mm, in DICOM's coordinates
-        volume: the volume
-        names: names of the structures
         stem: path of the files without a suffix
     """
     import nibabel  # an extra of its own

@@ -39,7 +39,6 @@ def compute_class_statistics(
     Args:
         embeddings: [images, width]
         labels: class of each image, [images]
-        classes: number of classes
         min_images: a class with fewer images is left out
     """
     counts = np.bincount(labels, minlength=classes)
@@ -127,7 +126,6 @@ def set_head_from_statistics(
     images always do, those of an attacker need not.
 
     Args:
-        model: parameters of the model
         statistics: class statistics, see the module
         layout: layout of the model; its last two tensors are the weight [classes, width], or
             [classes, width, 1, 1], and the bias [classes]

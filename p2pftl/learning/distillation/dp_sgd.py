@@ -36,7 +36,6 @@ class DPSGDPeerModel(PeerModel):
         """Load the proxy.
 
         Args:
-            student: the twin's model and data
             vector: parameters of the proxy
             share: weight of the KL terms; the cross-entropy gets the rest
             noise: standard deviation of the noise, relative to `clip`

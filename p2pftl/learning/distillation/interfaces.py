@@ -26,8 +26,6 @@ class Student:
     Attributes:
         model: network for the twin's model; holds no values yet
         peer_model: second network, for another model
-        vector: parameters of the twin's model
-        cohort: training data
         recipe: optimizer, batches and augmentation
         key: seed, twin and round
         features: cache for the output of frozen layers of `model`, None for no cache
@@ -88,12 +86,7 @@ class ParameterExtension(Protocol):
     """
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        """Return the layout of its parameters, with positions counted from the end of the model.
-
-        Args:
-            spec: the model
-            layout: layout of the model
-        """
+        """Return the layout of its parameters, with positions counted from the end of the model."""
         ...
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
@@ -102,7 +95,6 @@ class ParameterExtension(Protocol):
         Args:
             plan: training plan for the model alone
             layout: layout of the model and the policy's parameters
-            round: number of the round
         """
         ...
 

@@ -165,7 +165,6 @@ class LinearCorrection(NoDistillation):
         """Prepare the loss for local training.
 
         Args:
-            model: the twin's network
             start: parameters that training starts with
             gradient: what is added to the gradient, as long as the model
         """
@@ -201,7 +200,6 @@ class PeerModel:
         """Load the peer model.
 
         Args:
-            student: the twin's model and data
             vector: parameters of the peer
             kl_weights: weight of the KL term in the twin's loss, and in that of the peer
             keep_peer: whether the peer becomes the twin's model after local training
@@ -289,7 +287,6 @@ class TeacherEnsemble:
         """Prepare the loss for local training.
 
         Args:
-            student: the twin's model and data
             teachers: their models and mixing weights
             weight: weight of the KL term
             temperature: temperature of the KL term
@@ -386,8 +383,6 @@ def compute_embeddings(
 
     Args:
         model: network to compute with; its parameters are overwritten
-        vector: parameters of the model
-        cohort: the images
         features: cache for the output of frozen layers; it does not change the result
         depth: number of frozen layer groups
     """

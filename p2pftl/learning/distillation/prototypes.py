@@ -27,7 +27,6 @@ class PrototypeLoss:
         """Prepare the loss for local training.
 
         Args:
-            model: the twin's network
             start: parameters that training starts with
             sums: merged result of `sum_class_embeddings`
             weight: weight of the distance beside the loss of the task
@@ -78,8 +77,6 @@ def sum_class_embeddings(model: Model, vector: Vector, cohort: Cohort, min_image
 
     Args:
         model: network to compute with; its parameters are overwritten
-        vector: parameters of the model
-        cohort: images and labels
         min_images: a class with fewer images counts as absent: zeros
     """
     embeddings = compute_embeddings(model, vector, cohort)

@@ -229,7 +229,6 @@ def load_module_weights(network: FlatModule, spec: ModelSpec, name: str = "") ->
     """Load `spec.weights`; tied weights and constants may be missing there.
 
     Args:
-        network: the network
         spec: source of the weights
         name: what an error calls the network; by default its backbone
 
@@ -381,10 +380,6 @@ def _keep_in_32_bits(head: nn.Module, device: torch.device) -> None:
 def _explain_errors(spec: CustomModelSpec, fix: str) -> Iterator[None]:
     """Turn an exception of the network's code into one error that names the line.
 
-    Args:
-        spec: the network
-        fix: how to fix it
-
     Raises:
         ScenarioError: E140
     """
@@ -432,10 +427,8 @@ def build_task_network(
     to train it, see `p2pftl.learning.networks.deep_supervision`.
 
     Args:
-        spec: the network
         example: input with two samples, from 0 to 1
         answer: what the task's own network returns for it
-        device: device to compute on
 
     Raises:
         ScenarioError: E118, E126, E139 or E140, if it cannot be built or returns something else

@@ -46,7 +46,6 @@ class ModuleEntry:
     """A module, and what decides whether it runs in training mode.
 
     Attributes:
-        module: the module
         own: names of its parameters and statistics, those of its children included
         statistics: those of its own that a forward pass in training mode changes
         group: its layer group; -1 if it has children with parameters
@@ -70,7 +69,6 @@ class FlatModule:
         layout: position of each tensor in the vector; its layer groups are in the order of use
         flat: the whole model, [layout.size] float32
         grad: its gradient, [layout.size] float32
-        module: the network
         head: the module that the last layer group begins with
         parameters: weights and norm parameters by name
         statistics: names of the running means and variances
@@ -102,7 +100,6 @@ class FlatModule:
             example: arguments of a forward pass with at least two samples, on the CPU
             layers: names of the modules that the layer groups begin with, input first; the last is
                 the head. Empty: at most `MAX_GROUPS` of about the same number of layers.
-            device: device to compute on
 
         Raises:
             ScenarioError: E118 if `layers` does not fit, or the network cannot be trained this way

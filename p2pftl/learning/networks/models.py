@@ -58,7 +58,6 @@ class Model(FlatModule):
         layout: position of each tensor in the vector
         flat: the whole model, [layout.size] float32
         grad: its gradient, [layout.size] float32
-        module: the network
         parameters: weights and norm parameters by name
         statistics: names of the running means and variances
     """

@@ -26,7 +26,6 @@ class FeatureLevel(nn.Module):
         """Wrap a layer group.
 
         Args:
-            group: the layer group
             channels: channels of the incoming features; 0 if images come in
             summary_size: length of the incoming summaries; 0 if images come in
             last: whether it is the last group before the head

@@ -31,7 +31,6 @@ def compute_epsilon(
     Args:
         sampling_rate: probability of each record to be in a batch, above 0
         noise_multiplier: standard deviation of the noise relative to the clipping norm, above 0
-        steps: number of optimizer steps
         delta: above 0, below 1
     """
     if not steps:

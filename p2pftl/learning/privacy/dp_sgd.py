@@ -84,11 +84,8 @@ class PrivateTraining:
 
     Attributes:
         network: network to compute with; its parameters are overwritten
-        objective: batches and loss of the task
-        recipe: optimizer and number of steps
         transfer: policy that may add a term to the loss
         key: seed, twin and round
-        mechanism: units, sampling rate, clip and noise
         source: random numbers, which no other local training may use
     """
 

@@ -36,7 +36,6 @@ class RankAudit:
     """The result of a rank audit.
 
     Attributes:
-        rounds: number of rounds that were audited
         observers: number of twins that were audited as the curious one
         exposed: observer -> twin whose values it can work out -> after how many rounds; without
             observers that find none
@@ -57,7 +56,6 @@ def audit_rank(
     """Find the twins whose values each single observer can work out.
 
     Args:
-        names: names of all twins
         rounds: weights of each round; rounds that are alike should be the same object
         sums_only: whether a twin gets only the weighted sum of its senders, not their models
         work_limit: multiplications after which the remaining observers are left out; those with the

@@ -36,11 +36,7 @@ _BUFFERS = BufferPool(capacity=8)  # one for all twins of a process, which take 
 
 
 class MessageCipher:
-    """Encrypt and decrypt the messages of one participant.
-
-    Args:
-        keys: keys of the participant
-    """
+    """Encrypt and decrypt the messages of one participant."""
 
     def __init__(self, keys: ParticipantKeys) -> None:
         self._keys = keys

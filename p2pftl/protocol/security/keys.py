@@ -69,13 +69,7 @@ class KeyRing:
 
 
 class ParticipantKeys:
-    """A participant's own private keys, and the public keys of all.
-
-    Args:
-        name: name of the participant
-        private: its private keys
-        ring: public keys of all participants of the run
-    """
+    """A participant's own private keys, and the public keys of all."""
 
     def __init__(self, name: str, private: PrivateKeys, ring: KeyRing) -> None:
         self.name, self.ring = name, ring
@@ -102,7 +96,6 @@ class ParticipantKeys:
         X25519 (RFC 7748), then HKDF-SHA256 (RFC 5869) with the run's nonce as salt.
 
         Args:
-            peer: name of the other participant
             context: what the key is for; another context gives an unrelated key
         """
         if peer not in self._shared_secrets:
@@ -118,7 +111,6 @@ class KeyStore:
     """The keys that one process holds.
 
     Attributes:
-        ring: public keys of all participants
         private: private keys by name; a Ray actor gets only those of its own participants
     """
 

@@ -34,12 +34,10 @@ class MessageSigner:
     """Signs the messages of one participant, and verifies those of others.
 
     Args:
-        keys: keys of the participant
         twins: names of all twins; only their rounds count, the cloud has none of its own
         witnesses: number of other twins that must confirm the round that one claims
 
     Attributes:
-        cipher: encrypts and decrypts messages
         proofs: how far the twins have come
     """
 
@@ -61,7 +59,6 @@ class MessageSigner:
 
         Args:
             head: prefix and header
-            payload: encoded values
             round: the round that the header names
             witnesses: packed proofs of the rounds of other twins
         """

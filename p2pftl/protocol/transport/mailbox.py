@@ -34,7 +34,6 @@ class ReceivedUpdate:
     """An update from a decoded message.
 
     Attributes:
-        header: header of the message
         payload: received values for the elements of `header.ranges`
         arrived_at: virtual seconds
     """
@@ -72,7 +71,6 @@ class Mailbox:
     """Accepts messages for one participant and keeps the updates until they are merged.
 
     Attributes:
-        expectation: what the participant accepts
         incarnations: highest known incarnation of each sender
         seen: messages accepted from that incarnation
         waiting: updates that are not merged yet
@@ -95,7 +93,6 @@ class Mailbox:
 
         Args:
             head: prefix and header of the message
-            payload: payload bytes
             arrived_at: virtual seconds
             payload_hash: SHA-256 of the payload if this process has computed it already
             signer: participant whose signature the message has, None if that was not checked
@@ -146,7 +143,6 @@ class Mailbox:
         """Keep `update` until it is merged.
 
         Args:
-            update: the update
             keep_older: whether to keep the sender's older updates too; else only its newest is kept
         """
         if not keep_older:

@@ -85,7 +85,6 @@ class Message:
 
     Attributes:
         head: prefix and header
-        payload: encoded values
         signature: see `signing`; empty in an encrypted message, whose head contains it
     """
 
@@ -99,12 +98,9 @@ class MessageHeader:
     """Header of a message.
 
     Attributes:
-        run: id of the run
         kind: "update" (twin to twin), "upload" (twin to cloud) or "answer" (cloud to twin); with
             secure aggregation also one of SECURE_KINDS (twin to twin)
-        sender: name of the participant that sends it
         incarnation: 1, and one more for each revival of the sender
-        receiver: name of the participant it is for
         round: round of the sender
         seq: number of the message, counted by the sender from its incarnation on
         codec: class name of the codec
@@ -175,11 +171,9 @@ class MessageExpectation:
     """Constraints that a received message must meet.
 
     Attributes:
-        run: id of the run
         me: name of the receiver
         peers: names of the participants that may send to it; `me` may be among them
         codecs: codec for each kind of message
-        layout: parameter layout of the model
     """
 
     run: str
@@ -222,8 +216,6 @@ def read_message_header(
 
     Args:
         head: prefix and header
-        payload: payload bytes
-        expectation: what the receiver accepts
         payload_hash: SHA-256 of the payload if this process has computed it already
         signer: participant whose signature the message has, None if that was not checked
 

@@ -23,8 +23,6 @@ class RoundProof:
     """The signature of a message, in a form that others can check without seeing the message.
 
     Attributes:
-        signer: name of the participant that signed the message
-        round: its round
         digest: SHA-256 of the message's header and witnesses
         signature: Ed25519 signature of `content`
     """

@@ -32,7 +32,6 @@ class ChartLine:
 
     Attributes:
         points: (device day, value)
-        css_class: CSS class of the line
         name: written at its end
         dots: whether each value has a dot
         steps: whether a value holds until the next one, instead of a straight line between them
@@ -51,7 +50,6 @@ class ControlChart:
 
     Attributes:
         title: written above the chart
-        lines: curves
         day_range: first and last device day of the x axis
         limits: (value, name) of each dashed limit line
         alarms: (day, value, reason) of each red dot

@@ -32,8 +32,6 @@ class Scale:
     """Linear map from values to pixels.
 
     Attributes:
-        low: lowest value
-        high: highest value
         pixel_start: coordinate of `low`
         pixel_end: coordinate of `high`
     """
@@ -149,7 +147,6 @@ def draw_dumbbell_chart(
 
     Args:
         rows: (twin, score of the local-only baseline, score with exchange)
-        metric: metric of the scores
         width: pixels
     """
     left = _measure_names(rows)

@@ -37,9 +37,6 @@ def list_figures(run: Path) -> dict[str, Figure]:
     The test curve of each metric has the key of the metric, such as "accuracy". Figures of one twin
     are called like "ct-01/water". docs/figures.md lists all names.
 
-    Args:
-        run: the run folder
-
     Raises:
         CheckpointError: E501 or E505 when its events cannot be read
     """

@@ -95,7 +95,6 @@ class ScannerChart:
     """A control chart of a scanner, over device days.
 
     Attributes:
-        content: the chart
         alarm_label: what its marked points mean
         protocol: written below its title
     """

@@ -89,7 +89,6 @@ class Figure:
 
     Attributes:
         title: what it shows; not drawn, since a paper has captions
-        chart: its content
         note: drawn above it, such as "synthetic data"
     """
 

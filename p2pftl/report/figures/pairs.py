@@ -31,8 +31,6 @@ class MatrixChart:
 
     Attributes:
         cells: values [row, column], None where there is none
-        row_names: name of each row
-        column_names: name of each column
         labels: what rows, columns and values are
         kind: "counts" are tinted by their share of the row; "weights" are shown as that share;
             "gains" have one colour above 0 and another below
@@ -120,7 +118,6 @@ class NetworkChart:
         places: participant -> (x, y), y downwards
         edges: the two participants of an edge -> bytes sent either way
         scores: twin -> its last score
-        score_label: name of the score
     """
 
     places: Mapping[str, tuple[float, float]]

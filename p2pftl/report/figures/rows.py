@@ -100,7 +100,6 @@ class BarChart:
 
     Attributes:
         bars: participant -> size of each part
-        parts: names of the parts
         x_label: what is counted
         unit: how many of it are one at the axis
     """

@@ -24,7 +24,6 @@ class Breakdown:
     """A metric that the twins report by part.
 
     Attributes:
-        report: data of the report
         key: key of the score, METRIC_by_PART
         parts: names of the parts, in the order of the data's classes
     """

@@ -90,7 +90,6 @@ def _render_twin_confusions(
     """Render one matrix per twin, for twins with different classes.
 
     Args:
-        report: data of the report
         matrices: twin -> (rows of its confusion matrix, its classes)
         lead: metric that is written beside the name of a twin
     """

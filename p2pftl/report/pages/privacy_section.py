@@ -19,7 +19,6 @@ def render_privacy(document: SummaryDict, run: Path) -> tuple[str, str]:
 
     Args:
         document: summary of the run
-        run: its folder
 
     Returns:
         Sentences for the top of the report, and the section; both "" if there is nothing to say.

@@ -51,9 +51,6 @@ def write_run_report(run: Path) -> Path:
     Reads events.msgpack and, if they exist, summary.json (otherwise computed from the events),
     previews/<twin>.png, previews/<twin>-<incident>.png and local_baseline/events.msgpack.
 
-    Args:
-        run: the run folder
-
     Returns:
         The path of report.html.
 

@@ -19,7 +19,6 @@ def render_scanner_model_table(report: ReportData, names: Sequence[str]) -> str:
     """Render a table with one row per twin, or "" if no twin has a device.
 
     Args:
-        report: data of the report
         names: twins that are shown
     """
     if not names:

@@ -49,7 +49,6 @@ def render_scanners_section(report: ReportData, names: Sequence[str]) -> str:
     """Render the section on the scanners, or "" if no twin has a device.
 
     Args:
-        report: data of the report
         names: twins that are shown
     """
     if not names:

@@ -53,7 +53,6 @@ class ReportData:
 
     Attributes:
         document: content of summary.json
-        history: history of the run
         local_baseline: history of the local-only baseline, if there was one
         incident_spans: numbered incidents, in order of their start
         previews: (twin, picture with its sample slices)
@@ -92,7 +91,6 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
     """Render the title, a summary in words, the key figures and each twin's gain from exchange.
 
     Args:
-        report: data of the report
         privacy: paragraphs on what secure aggregation and DP-SGD promise, as HTML
     """
     document, history = report.document, report.history
@@ -559,7 +557,6 @@ def build_curve_plots(
     """Return the plots of the twins' curves over virtual time and over rounds.
 
     Args:
-        report: data of the report
         name: title of both plots
         curves: twin -> points
         baseline_curves: the same in the local-only baseline

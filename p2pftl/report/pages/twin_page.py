@@ -65,7 +65,6 @@ def render_twin_page(subject: TwinReport, pictures: Sequence[tuple[str, Path]]) 
     """Render the page of one twin.
 
     Args:
-        subject: the twin
         pictures: (caption, file) of its sample slices
     """
     return "\n".join((
@@ -431,7 +430,6 @@ def find_unrecalled_updates(
     already on their way when it was detected are included.
 
     Args:
-        window: the quarantine window
         merge_weights: weights that others gave to this twin's updates
 
     Returns:

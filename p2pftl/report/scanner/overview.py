@@ -46,7 +46,6 @@ def render_overview(scanners: Sequence[ScannerRecord], updated: str) -> str:
     """Render the page of all scanners, those with alarms first.
 
     Args:
-        scanners: the scanners
         updated: when the page is written, as text
     """
     scanners = sorted(scanners, key=lambda scanner: TONES.index(_choose_tone(scanner)))
@@ -66,7 +65,6 @@ def render_scanner_page(scanner: ScannerRecord, updated: str, days: int) -> str:
     """Render the page of one scanner.
 
     Args:
-        scanner: the scanner
         updated: when the page is written, as text
         days: days that the charts of phantoms and doses reach back
     """

@@ -48,7 +48,6 @@ def write_scanner_pages(
 
     Args:
         folder: folder to write to, created if missing
-        scanners: the scanners
         now: present time, POSIX seconds
         days: days that the charts reach back
         lifetime: seconds after which the pages of real scanners say that they are old
@@ -108,7 +107,6 @@ class PageUpdater:
     """Update the pages of a watch. A failure is reported once and never ends the watch.
 
     Args:
-        folder: folder to write to
         say: prints a line of text
         once: whether the watch ends after one update
     """

@@ -63,8 +63,6 @@ def build_scanner_record(
     """Read what is shown of a scanner from its log.
 
     Args:
-        name: name of the twin
-        log: its log
         now: present time, POSIX seconds; not used for a simulated scanner
         day_s: length of a device day, s
         policy: limits of a simulated scanner

@@ -36,7 +36,6 @@ def print_plan(
     """Print graph, twins and their data, predicted cost and incidents of a planned run.
 
     Args:
-        plan: the plan
         console: where to print, standard output if None
         method: the method, with the keys that make it up
         packing: how the twins would be packed into Ray actors on this machine

@@ -45,8 +45,6 @@ def render_svg(
     """Return an SVG of the graph of `round`; links are coloured by latency, with values on hover.
 
     Args:
-        topology: the topology
-        round: round whose graph is drawn
         link: the scenario's link, for links without values of their own
     """
     marks = compose_picture(topology, round, link)

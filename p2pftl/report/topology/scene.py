@@ -28,9 +28,6 @@ class Line:
 
     Attributes:
         points: at least two points
-        colour: colour of the line
-        width: width of the line
-        dashed: whether the line is dashed
         arrow: whether it has an arrowhead at the last point
         fill: colour of the shape that the line encloses, or ""
         title: text that is shown on hover
@@ -52,10 +49,6 @@ class Box:
     Attributes:
         x: centre
         y: centre
-        width: width
-        height: height
-        radius: radius of the corners
-        fill: colour of the box
         colour: colour of the border, or ""
         title: text that is shown on hover
     """
@@ -77,11 +70,7 @@ class Label:
     Attributes:
         x: position of the anchor
         y: middle of the text
-        text: the text
-        size: font size
-        colour: colour of the text
         anchor: part of the text that is at x: "start", "middle" or "end"
-        bold: whether the text is bold
     """
 
     x: float
@@ -128,8 +117,6 @@ def compose_picture(
     """Return the shapes of the picture of `round`, from back to front, on WIDTH x HEIGHT.
 
     Args:
-        topology: the topology
-        round: round whose graph is drawn
         link: the scenario's link, for links without values of their own
     """
     regions = topology.groups
@@ -193,7 +180,6 @@ def _draw_link(
         pair: names of its ends
         spots: positions in the picture
         bend: see `sample_curve`
-        style: how links are drawn
         arrow: font size of the label at which an arrow ends; None: a line without an arrowhead
         edge_count: number of links in the picture; many links are drawn thin
     """

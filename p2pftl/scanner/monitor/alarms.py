@@ -66,7 +66,6 @@ def find_alarms(log: DeviceLog, calendar: LogCalendar | None = None) -> list[Ala
     """Return the condition of a scanner in each topic; in a quarantine only that, and failures.
 
     Args:
-        log: log of the scanner
         calendar: calendar for the times, that of the log by default
     """
     state, calendar = log.state, calendar or LogCalendar.from_log(log)

@@ -22,13 +22,7 @@ _QUALITY = {"rdsr": "measured", "header": "derived"}
 
 
 def record_changed_exams(store: IngestStore, device: DeviceRecord, state: DeviceState) -> None:
-    """Queue the facts for all exams of a scanner whose files have changed.
-
-    Args:
-        store: the store
-        device: the scanner
-        state: its present state
-    """
+    """Queue the facts for all exams of a scanner whose files have changed."""
     changes = []
     for study, arrived, old in store.changed_exams(device.name):
         exam = _assess_study(store, device.name, study, arrived)

@@ -27,7 +27,6 @@ class Exam:
     """Dose and tube load of one exam.
 
     Attributes:
-        dose: its dose
         source: rdsr or header
         ssde: size specific dose estimate of the main scan, mGy; None if unknown
         exposures: the irradiation events that load the tube, each with a time
@@ -45,8 +44,6 @@ def assess_exam(
     """Combine the files of one study on one scanner; None if they show no exposure.
 
     Args:
-        reports: its dose reports
-        series: its series
         arrived: time for an exam whose files have none, POSIX seconds
     """
     estimates = estimate_irradiations(series)

@@ -49,7 +49,6 @@ class PhantomImage:
 
     Attributes:
         file_number: number of its file, from 1
-        acquisition: values of its header
         measured: result of `measure_phantom_slice`
     """
 
@@ -64,8 +63,6 @@ class PatientSlice:
 
     Attributes:
         file_number: number of its file, from 1
-        acquisition: values of its header
-        surrogate_values: values measured in it
     """
 
     file_number: int
@@ -121,7 +118,6 @@ class SurrogateCheck:
     """Result for the patient slices of one scanner.
 
     Attributes:
-        image_count: number of slices
         medians: medians of air, fat and aorta, None for a tissue that was never found
         status: pass or warn
         reasons: why it is not a pass
@@ -146,7 +142,6 @@ def check_phantom_files(
 
     Args:
         places: files and folders
-        policy: limits and chart parameters
         scanner: name under which `policy` knows the scanner, besides its model and vendor
         site: has the kernels that the site has added
 

@@ -121,7 +121,6 @@ class DicomIngest:
         """Read one file and store what it contains.
 
         Args:
-            path: path of the file
             where: name of the file for messages; its path may contain a patient's name
             now: time of arrival, POSIX seconds
             previous_outcome: outcome of the same file when it was read before, so that it is not

@@ -454,7 +454,6 @@ class IngestStore:
         """Remove facts that are now in the device logs.
 
         Args:
-            pending: the facts
             heads: name of the twin -> hash of the last entry of its log
         """
         self._db.executemany("DELETE FROM outbox WHERE id = ?", [(fact.id,) for fact in pending])

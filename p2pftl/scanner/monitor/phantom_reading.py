@@ -33,8 +33,6 @@ def measure_received_phantom(
     """Measure the slices of a received file that show a phantom, as `measure_phantom_slice` does.
 
     Args:
-        file: the DICOM file
-        frames: header values of each slice
         now: time for an image that has none, POSIX seconds
         where: name of the file for error messages
     """
@@ -55,7 +53,6 @@ def measure_phantom_slice(
     Args:
         hu: image [n, m], HU
         pixel_mm: pixel size, mm
-        image: values of its header
 
     Returns:
         JSON values: those of `analyse_phantom_image`, time `t`, `series`, the `protocol` [kV,

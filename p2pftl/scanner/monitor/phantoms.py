@@ -36,7 +36,6 @@ def judge_pending_phantoms(
     To be called between two commits of `ingest`.
 
     Args:
-        ingest: ingest with the measured phantoms
         now: present time, POSIX seconds
         series_timeout: seconds without a new image after which a study is complete
         policy: limits and chart parameters; a `SitePolicy` has them per scanner and protocol

@@ -82,13 +82,11 @@ class DicomReceiver:
     Args:
         folder: folder to write to, created if missing
         port: port to listen on, 0 for a free one
-        host: address to listen on
         title: AE title of the receiver
         callers: AE titles of the accepted senders; empty accepts all on this machine
         limit: largest accepted object, bytes
 
     Attributes:
-        port: port it listens on
         stored: number of objects written
         refused: status -> number of objects refused
 

@@ -39,7 +39,6 @@ def record_service(
 
     Args:
         out: folder of the twins
-        name: name of the twin
         kind: one of `lifecycle.SERVICE_KINDS`
         t: time of the service, POSIX seconds
         by: who did it, as a role

@@ -65,7 +65,6 @@ class SyncTotals:
     Attributes:
         images: images, including phantoms
         phantoms: images of phantoms
-        reports: dose reports
         again: files whose content was already known
         refused: error code -> files that could not be read
         twins: name of the twin -> its images
@@ -152,7 +151,6 @@ class _Folder:
         mtime: its time stamp, ns
         since: when this time stamp was first seen, monotonic seconds
         done: whether all its files are ingested
-        subfolders: paths of its subfolders
         ignored: number of its entries that are not read
     """
 
@@ -168,7 +166,6 @@ class _File:
     """A file that must be read.
 
     Attributes:
-        path: its path
         inode: device and inode number
         place: keyed hash of the path
         marks: size in bytes, mtime and ctime in ns
@@ -342,14 +339,12 @@ def watch_folder(
     """Ingest the files of `folder` into the twins of `out`, until `stop`, Ctrl-C or SIGTERM.
 
     Args:
-        folder: folder that DICOM files arrive in
         out: folder of the twins
         every: seconds between two polls
         series_timeout: seconds without a new image after which a series is complete
         report_timeout: seconds to wait for a dose report
         once: stop as soon as all files that are there are ingested
         site: rule by which the site marks images of phantoms
-        policy: limits for phantoms
         stop: event that ends the watch
         say: prints a line of text
         on_update: called with the logs of all twins after each poll; with `once` after the last

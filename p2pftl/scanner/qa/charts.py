@@ -51,7 +51,6 @@ class PhantomBaseline:
     Attributes:
         mean: mean of water, HU
         sd: geometric mean of the noise, HU
-        n: number of phantoms
     """
 
     mean: float = 0.0

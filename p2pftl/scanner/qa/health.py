@@ -20,10 +20,8 @@ def summarize_health(
     """Return state path -> value for health, tube life, quality and fingerprint.
 
     Args:
-        state: device state
         now: present time, s
         day_s: length of a device day, s
-        policy: limits for phantoms
         per_day: mean tube damage per device day, equivalent seconds; 0 if unknown, which leaves the
             remaining life out
     """

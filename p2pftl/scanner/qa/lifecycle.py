@@ -60,8 +60,6 @@ def decide_transition(
 
     Args:
         state: device state that already includes this phantom
-        status: verdict on the phantom
-        reasons: reasons of the verdict
         policy: number of repeats and length of the baseline
     """
     current, reason = state.lifecycle, "; ".join(reasons)
@@ -138,14 +136,12 @@ def record_maintenance(
     """Record a service.
 
     Args:
-        log: log of the device
         t: time of the service, s
         kind: one of `SERVICE_KINDS`
         part: part that was replaced or changed
         by: who did it
         note: free text
         downtime_h: hours for which the scanner was out of use
-        source: source of the information
 
     Raises:
         UsageError: E613 for an unknown kind
@@ -167,7 +163,6 @@ def compute_device_quality(state: DeviceState, *, stale: bool = False) -> float:
     old phantom, and after a quarantine until the first phantom passed.
 
     Args:
-        state: device state
         stale: whether the last phantom is too old
     """
     lifecycle, status = state.lifecycle, state.get("qa.status")

@@ -94,7 +94,6 @@ def find_rules(
     """Return the rules that hold for a protocol of a scanner.
 
     Args:
-        policy: policy of the site
         names: twin name, model and vendor of the scanner
         protocol: the protocol, None for the scanner as a whole
     """

@@ -118,9 +118,6 @@ def _measure_ring(
     The ring is fitted to the inserts, because the outline of the phantom may be out of view.
 
     Args:
-        view: the image
-        ring_mm: radius of the ring
-        insert_mm: radius of an insert
         roi_mm: radius of a region
         step: degrees between two regions
 

@@ -41,9 +41,7 @@ class PhantomScan:
     """The images of one phantom or module with one protocol in one study.
 
     Attributes:
-        protocol: protocol and kind of phantom
         t: time of the first image, POSIX seconds, None if the headers have none
-        image_count: number of images
         values: median of each value: the fields of `PhantomReading`, or material -> HU
         expected: noise of water that the model predicts, HU, None if unknown
     """
@@ -61,9 +59,6 @@ def record_phantom_scan(
     """Judge a scan, and record it with the lifecycle transition that follows.
 
     Args:
-        log: log of the scanner
-        scan: the scan
-        policy: policy of the site
         names: twin name, model and vendor of the scanner, which select its limits
 
     Returns:

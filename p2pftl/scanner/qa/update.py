@@ -30,14 +30,10 @@ def record_phantom(
     """Judge a phantom, and record it with the lifecycle transition that follows.
 
     Args:
-        log: log of the device
-        reading: values measured in the phantom
         t: time of the scan, s
-        policy: limits and chart parameters
         expected: noise that the model predicts for this protocol, HU, None if unknown
         scan_repeat: scans a second phantom on the same device day, called if a control chart is in
             alarm. Without it an alarm gives a warning.
-        source: source of the fact
     """
     baseline, charts = qa.restore_qa_charts(log.state)
     verdict = qa.judge_phantom(reading, baseline, charts, policy)
@@ -73,11 +69,9 @@ def record_overdue_phantom(
     """Record that the phantom of a trusted device is overdue; return whether it is.
 
     Args:
-        log: log of the device
         t: present time, s
         day_s: length of a device day, s
         policy: policy with the largest age of a phantom
-        source: source of the fact
     """
     state, reason = log.state, "no phantom for too long"
     overdue = qa.is_phantom_overdue(state.get("sync.last_qa"), t, day_s, policy.limits)

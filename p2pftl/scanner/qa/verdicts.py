@@ -91,10 +91,8 @@ def judge_phantom(
     is added to it, and the control charts are not used.
 
     Args:
-        reading: values measured in the phantom
         baseline: baseline before this day
         charts: control charts before this day
-        policy: limits and chart parameters
         repeat: second phantom of the same device day, which confirms or clears an alarm
     """
     violations = find_limit_violations(reading, baseline, policy.limits)

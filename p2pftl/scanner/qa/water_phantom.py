@@ -77,11 +77,7 @@ def scan_water_phantom(
     """Simulate scans of the phantom, [B, n, n] HU.
 
     Args:
-        protocol: protocol of the phantom
-        generator: source of random numbers
-        condition: condition of the hardware
         images: number of scans B
-        geometry: geometry of the scanner
     """
     true = render_water_phantom(protocol.size, protocol.pixel_mm, protocol.diameter_mm)
     acquired = simulate_acquisition(
@@ -103,9 +99,7 @@ def predict_phantom_noise(
     """Return the noise at the centre of the phantom that the model predicts, HU.
 
     Args:
-        protocol: protocol of the phantom
         output: output of the tube relative to a new one
-        geometry: geometry of the scanner
     """
     scanner = replace(protocol.scanner, dose=output)
     photons = photons_in_air(scanner, geometry) * math.exp(

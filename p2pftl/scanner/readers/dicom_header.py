@@ -64,7 +64,6 @@ def read_dicom_header(file: BinaryIO, where: str) -> tuple[FileKind, Dataset]:
     """Read the elements before the pixels, with or without preamble; return (kind, elements).
 
     Args:
-        file: the open file
         where: name of the file for error messages
 
     Raises:

@@ -183,7 +183,6 @@ def classify_reconstruction(method: str, kernel: str, vendor: Vendor) -> str | N
     Args:
         method: ReconstructionAlgorithm of the header
         kernel: ConvolutionKernel of the header
-        vendor: manufacturer
     """
     method = method.upper().replace("-", " ")
     if any(word in method for word in _DEEP):

@@ -56,9 +56,6 @@ class NumericAttribute:
     """A numeric DICOM attribute and its valid range.
 
     Attributes:
-        keyword: DICOM keyword
-        tag: DICOM tag
-        vr: value representation
         low: smallest valid value
         high: largest valid value
         unit: unit, "" for none
@@ -199,7 +196,6 @@ class DeviceIdentity:
     """Identity of the scanner that wrote a file.
 
     Attributes:
-        vendor: manufacturer
         model: model name, or a hash of an unknown one
         key: keyed hash of vendor, model and serial number, or station name without a serial number
         serial: keyed hash of the serial number
@@ -221,7 +217,6 @@ class AcquisitionParameters:
     """Acquisition parameters from the header of one CT image.
 
     Attributes:
-        device: identity of the scanner
         instance: keyed hash of the image UID
         series: keyed hash of the series UID
         study: keyed hash of the study UID
@@ -268,7 +263,6 @@ def read_frames(
     """Read the acquisition parameters of each frame of a CT image.
 
     Args:
-        file: the open file
         where: name of the file for error messages
         salt: key of the keyed hashes
         site: rule by which the site marks images of phantoms
@@ -552,7 +546,6 @@ def parse_dicom_datetime(stamp: str, zone: timedelta = timedelta()) -> float | N
     """Convert a DT value to POSIX seconds, None if it is invalid.
 
     Args:
-        stamp: the value
         zone: offset from UTC if the value has none
     """
     if offset := re.search(r"[+-]\d{4}$", stamp):

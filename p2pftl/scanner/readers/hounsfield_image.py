@@ -28,9 +28,7 @@ def measure_frames(
     """Measure each slice of a file; of enhanced CT those are left out that show nothing to measure.
 
     Args:
-        file: the open file
         where: name of the file for error messages
-        frames: header values of each slice
         measure: called with an image [n, m] in HU, its pixel size in mm and its header values
 
     Raises:

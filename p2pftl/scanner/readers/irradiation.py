@@ -42,7 +42,6 @@ class IrradiationEvent:
         mode: kind of scan
         length_mm: scan length, mm
         collimation_mm: total collimation, mm
-        pitch: spiral pitch factor
         ctdi: CTDIvol, mGy
         dlp: dose length product, mGy cm
         ssde: size specific dose estimate, mGy

@@ -113,11 +113,9 @@ class DoseReport:
     """Content of one dose report.
 
     Attributes:
-        device: identity of the scanner
         instance: keyed hash of the report's UID
         study: keyed hash of the study UID
         t: time of the first irradiation, POSIX seconds, None if missing
-        events: the irradiation events
         expected_events: number of events in the totals of the report, None if missing
         total_dlp: dose length product in the totals of the report, mGy cm, None if missing
         written: time when the report was made, POSIX seconds, None if missing
@@ -226,7 +224,6 @@ def _parse_irradiation_event(
     """Parse one CT Acquisition container.
 
     Args:
-        item: the container
         key: keyed hash that identifies the event
         study: keyed hash of the study UID
         start: time for an event that has none, POSIX seconds

@@ -105,7 +105,6 @@ class SimulationConfig:
         policy: limits and control charts for phantoms
         workload: exposures of a day
         ageing: slow changes of the hardware
-        wear: constants of the X-ray tube
         history: device days simulated before virtual time 0, so that day d begins at
             (d - history) * day_s
     """

@@ -119,8 +119,6 @@ class SimulatedScanner:
         """Install a scanner on device day 0.
 
         Args:
-            name: name of the twin
-            seed: seed of all random draws
             scanner: clinical protocol
             config: workload, ageing and quality assurance
             scheduled_faults: faults, services and protocol changes

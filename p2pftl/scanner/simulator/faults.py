@@ -172,17 +172,14 @@ class ScannerGroundTruth:
     """The true condition of a simulated scanner, which its twin only sees in phantoms and headers.
 
     Attributes:
-        tube: the X-ray tube
         fails_at: damage at which this tube fails, equivalent seconds
         scanner: clinical protocol. Its calibration error is added when images are acquired, so
             `condition` leaves it out.
         offset: error of the water value, HU
-        gain: relative gain error
         cupping: cupping artefact, HU
         ring: ring artefact at 50 mm from the centre, HU
         channels: number of channels that cause rings, 0 for all
         pattern: seed of the ring pattern
-        software: software version
     """
 
     tube: Tube
@@ -310,7 +307,6 @@ def update_phantom_protocol(
     """Return the phantom protocol after a change of the clinical protocol or of the software.
 
     Args:
-        fault: a protocol change or a software upgrade
         kernels: added kernels by name
         original_protocol: the protocol to return to when the change ends, None when it begins
 

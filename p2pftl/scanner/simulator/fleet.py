@@ -59,10 +59,7 @@ def simulate_fleet(
 
     Args:
         out: folder for the logs ct-01.device.jsonl and so on
-        scanners: number of scanners
         days: device days to simulate
-        seed: seed of all random draws
-        incidents: faults of the scanners
         phantom_days: number of last days whose water phantoms are written as DICOM to
             `out`/phantoms
         say: prints a line of text

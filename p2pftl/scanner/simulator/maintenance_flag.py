@@ -32,7 +32,6 @@ class QualityNotice:
     Attributes:
         t: virtual time, s
         metric: a key of `WATCHED_METRICS`
-        value: present value of the metric
         best: best value so far
         recovered: whether it recovered, not fell
     """
@@ -58,7 +57,6 @@ class MaintenanceFlag:
     Attributes:
         metrics: metrics of the model; the first one that an evaluation has is used
         alarm_drop: largest allowed drop below the best value, 0 to disable the flag
-        notices: all notices so far
         handled_count: number of notices that are already in the log
         phantom_due: virtual time of the phantom that the flag asked for, s
         best: best value of the metric since a phantom cleared the flag

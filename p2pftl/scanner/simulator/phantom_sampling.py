@@ -37,13 +37,7 @@ def sample_phantom_reading(
     generator: np.random.Generator,
     condition: HardwareCondition = NO_FAULTS,
 ) -> PhantomReading:
-    """Draw the values measured in one phantom.
-
-    Args:
-        protocol: protocol of the phantom
-        generator: source of random numbers
-        condition: condition of the hardware
-    """
+    """Draw the values measured in one phantom."""
     kernel, sigma = protocol.kernel, predict_phantom_noise(protocol, output=condition.output)
     unit_mean, unit_sd, unit_edges = (
         _measure_unit_rings(protocol, condition.pattern, condition.channels)

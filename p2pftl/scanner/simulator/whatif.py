@@ -106,8 +106,6 @@ def predict_from_state(
     """Predict the effect of a change from the device state of a twin.
 
     Args:
-        state: device state
-        question: the change
         kernels: added kernels by name
 
     Raises:
@@ -125,7 +123,6 @@ def predict_protocol_change(
 
     Args:
         now: present protocol
-        question: the change
         tube: the X-ray tube, None if unknown
         per_day: mean tube damage per device day, equivalent seconds, None if unknown
 

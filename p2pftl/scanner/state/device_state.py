@@ -63,7 +63,6 @@ class DeviceState:
         records: path in `STATE_SCHEMA` -> value
         maintenance: recorded services, oldest first
         quarantine: time windows {since, until, reason} whose images must not be used
-        wear: constants of this device's tube
         protocols: name of a phantom protocol -> its own values of qa.* and lifecycle.passes;
             empty for a simulated scanner
         failed_protocols: protocols that must pass before the device is trusted again

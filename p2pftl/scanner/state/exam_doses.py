@@ -56,10 +56,8 @@ class ProtocolDose:
     """Dose of the exams of one protocol.
 
     Attributes:
-        protocol: name of the protocol
         ctdi_phantom: "head", "body" or None, as in `ExamDose`
         estimated: whether these exams are estimated
-        n: number of exams
         dlp: of their total DLP, mGy cm; None if no exam has one
         ctdi: of their CTDIvol, mGy; None if no exam has one
     """

@@ -35,7 +35,6 @@ class DeviceLogEntry:
 
     Attributes:
         n: number of the entry, from 0
-        fact: what happened
         previous: `hash` of the entry before, `GENESIS_HASH` for the first
         hash: SHA-256 of this entry, hexadecimal
     """
@@ -120,7 +119,6 @@ class DeviceLog:
         """Read and verify a log.
 
         Args:
-            data: content of the file
             where: name of the file for error messages
             expected: hash that the last entry must have, "" if unknown
 

@@ -27,7 +27,6 @@ def find_device_log(place: Path, name: str) -> Path:
 
     Args:
         place: folder of a run or of watched twins, or the log itself
-        name: name of the twin
 
     Raises:
         CheckpointError: E501 if the folder has no log
@@ -95,8 +94,6 @@ def format_device_state(
     """Format all known values of a device, feature by feature.
 
     Args:
-        state: device state
-        calendar: calendar for the times
         include_private: include `PRIVATE_PATHS`
     """
     reason = state.get("lifecycle.reason")
@@ -153,7 +150,6 @@ def format_device_history(
     """Format the entries of a log, one per line, oldest first.
 
     Args:
-        log: log of the device
         calendar: calendar for the times, that of the log by default
         kinds: kinds of facts to include, all if empty
         last: largest number of entries, 0 for all
@@ -198,7 +194,6 @@ def verify_device_log(place: Path, name: str, *, expected: str = "") -> str:
 
     Args:
         place: folder of a run or of watched twins, or the log itself
-        name: name of the twin
         expected: hash that the last entry must have, "" if unknown
 
     Raises:

@@ -60,10 +60,7 @@ class Contradiction:
     """A contradiction between two keys of a scenario.
 
     Attributes:
-        code: code of the error
         path: path of the key to report
-        problem: what is wrong
-        fix: how to fix it
         where: place of the error if it is in another file, such as a topology file
         key: whether the key is wrong, not its value
     """
@@ -80,7 +77,6 @@ def find_contradictions(scenario: Scenario, text: Mapping[str, Any]) -> Iterator
     """Yield the contradictions of a scenario: E120 to E123, E127, E128, and E2xx of its topology.
 
     Args:
-        scenario: the scenario
         text: plain values of its file
     """
     for path, problem, fix in (*find_task_conflicts(scenario), *find_domain_conflicts(scenario)):

@@ -52,10 +52,7 @@ def check_devices(
     """Check that scanners can have the faults of the incidents, and that studies can show them.
 
     Args:
-        scenario: the scenario
         incidents: its incidents, with times in virtual seconds
-        catalogue: all studies
-        scanners: scanner of each twin
 
     Raises:
         DataError: E336 if a fault changes Hounsfield units, but the images have none

@@ -59,8 +59,6 @@ def make_validation_error(
 
     Args:
         code: code of the error, such as E118
-        problem: what is wrong
-        fix: how to fix it
         at: path from the checked value to the wrong part of it
         key: whether the key is wrong, not its value
         show_value: whether the message contains the value
@@ -88,7 +86,6 @@ def build_form(
     """Return the form of a dataclass.
 
     Args:
-        cls: the dataclass
         use: name of the policy if `cls` is one
         key: key of this name
         holder: a dataclass that contains the policy and whose other fields are keys of the same
@@ -114,8 +111,6 @@ def fill_form(cls: type, value: Mapping[str, Any], folder: Path | None, **option
     """Check a mapping against the form of a dataclass and return an instance of the dataclass.
 
     Args:
-        cls: the dataclass
-        value: the mapping
         folder: folder for relative paths, None to leave them as they are
         options: further arguments of `build_form`
 

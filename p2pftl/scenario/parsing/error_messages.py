@@ -106,11 +106,7 @@ def make_scenario_error(
     """Return an error about the value at `path`, with its place in the file.
 
     Args:
-        code: code of the error
         path: path of the value
-        problem: what is wrong
-        fix: how to fix it
-        document: the file
         key: whether the key is wrong, not its value
         show_value: whether the message contains the value
     """

@@ -140,7 +140,6 @@ def set_value(document: Document, path: KeyPath, new: Document, place: str) -> D
     Args:
         document: the document, which stays as it is
         path: path of the value
-        new: the new value
         place: what changed it, for error messages
 
     Raises:

@@ -135,7 +135,6 @@ def parse_yaml(text: str, name: str, *, fixed_place: str | None = None) -> Docum
     """Parse one YAML document.
 
     Args:
-        text: the text
         name: name of the file in places, such as "quickstart.yaml" in "quickstart.yaml:12:3"
         fixed_place: a single place for all values, instead of file, line and column
 
@@ -263,7 +262,6 @@ class _Node:
 
     Attributes:
         content: a scalar, a list of nodes, or a list of (key, place of the key, node)
-        place: place of the value
         kind: "scalar", "list" or "mapping"
         size: number of values in it, with itself
     """

@@ -57,7 +57,6 @@ class ActorLocation:
     """Process and machine of an actor.
 
     Attributes:
-        pid: process id
         created: creation time of the process, seconds since 1970
         machine: see `identify_machine`
         address: IP address of the machine
@@ -76,7 +75,6 @@ class ActorStep:
     """The result of one step, without payloads.
 
     Attributes:
-        step: result of the step
         actors: for each message the number of the actor that it goes to
     """
 
@@ -247,11 +245,7 @@ class WorkerActor:
 
         Args:
             run: number of the driver's start; everything from earlier ones is dropped
-            number: number of this actor
-            build_participant: builds a participant by name
-            store: where their states are saved
             private_keys: their keys, and no others
-            names: names of the participants
             moves: the actors of all participants
             checkpoint: continue from there; None: begin at virtual time 0
         """
@@ -357,7 +351,6 @@ class WorkerActor:
         Args:
             run: number of the start that they belong to
             messages: messages without payload, each with the index of its payload
-            payloads: their payloads
         """
         with self._change:
             if run != self._run:

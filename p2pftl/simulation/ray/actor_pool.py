@@ -28,7 +28,6 @@ class ActorRecord:
     """Handle, placement and status of one actor.
 
     Attributes:
-        actor: Ray's handle of the actor
         placement: machine and GPU share that it got
         location_ref: reference to its location, which is there once the actor has started
         deaths: number of deaths of the actors that it replaces
@@ -50,7 +49,6 @@ class ActorRegistry:
     """The actors of one driver by number; no number is used twice.
 
     Args:
-        cluster: cluster on which they run
         device: whether they use the GPUs of the cluster
     """
 
@@ -93,7 +91,6 @@ class ActorRegistry:
         Args:
             name: Ray's name of the actor; a number is added from the second one on, because Ray
                 frees the name of a dead actor only later
-            placement: where it runs
             deaths: see `ActorRecord`
         """
         self._titles[name] += 1

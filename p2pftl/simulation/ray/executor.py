@@ -224,7 +224,6 @@ class RayExecutor:
         """Start an actor again that died before its first round.
 
         Args:
-            number: number of the dead actor
             activity: what it was doing, for the message
             error: error of the call that it did not answer
 
@@ -261,8 +260,6 @@ class RayExecutor:
 
         Args:
             ref: reference to these steps
-            number: number of the actor
-            names: names of the participants
 
         Raises:
             RayActorError: its process died

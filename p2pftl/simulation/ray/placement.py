@@ -19,8 +19,6 @@ class Machine:
 
     Attributes:
         id: id of its Ray node
-        cores: number of CPU cores
-        gpus: number of GPUs
         custom_resources: names of its custom Ray resources; the name of a twin means that its data
             are on this machine
     """
@@ -73,7 +71,6 @@ def place_workers(
     Args:
         worker_groups: names of the participants of each worker, as `split_by_data_location` returns
             them
-        machines: machines of the cluster
         device: device that the scenario asks for
 
     Raises:

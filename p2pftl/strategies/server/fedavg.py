@@ -54,7 +54,6 @@ def average_uploads(
 
     Args:
         uploads: uploads by twin
-        layout: parameter layout of the model
         fallback: values for elements that no twin sent, [size]; 0 if None
         weight: returns the weight of an upload
     """

@@ -89,7 +89,6 @@ def take_server_step(
 
     Args:
         uploads: uploads by twin
-        layout: parameter layout of the model
         memory: the cloud's model, NaN where no twin ever sent anything, and its moments
         step: returns the step for the mean update, and the new moments; both for all elements
         first_moments: value of each moment before the first step

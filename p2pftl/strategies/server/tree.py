@@ -123,9 +123,6 @@ class ClusterTree:
         """Split a cluster into two new ones, which start with its model.
 
         Args:
-            number: number of the cluster
-            first: twins of the first half
-            second: twins of the second half
             axis: see `Cluster.split_axis`
         """
         for half, names in enumerate((first, second)):

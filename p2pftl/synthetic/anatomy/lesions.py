@@ -80,7 +80,6 @@ class Nodule:
     Attributes:
         centre: (x, y, z) in mm
         diameter: diameter in mm
-        kind: kind of the nodule
         lobes: directions of the lobes, [k, 3]
         lobe_size: size of the lobes relative to the radius, [k]
         spikes: directions of the spicules, [m, 3]
@@ -296,8 +295,6 @@ def _draw_lung_position(
     """Draw a position in the lungs.
 
     Args:
-        build: body measurements of the patient
-        generator: source of the random numbers
         level: mean level from lung apex (0) to base (1)
         spread: standard deviation of the level
         margin: least distance from the surface of the lung in mm

@@ -220,11 +220,8 @@ def paint_mediastinum(
     """Paint vessels, oesophagus, heart and airways into the fat between the lungs.
 
     Args:
-        canvas: image to paint on
-        build: body measurements of the patient
         u: level from lung apex (0) to base (1)
         tissue: random textures of the slice
-        heart: outline of the heart
     """
     blood = build.blood_hu + 5 * tissue.grain
     _paint_connective_tissue(canvas, tissue)

@@ -45,10 +45,8 @@ class SyntheticPatient:
     the apex of the lung (0) to its base (`build.lung_mm`). CT numbers are those at `kvp` kV.
 
     Attributes:
-        seed: seed of the patient
         pathology: lesion of the patient
         size: side of the slices in pixels
-        build: body measurements
         fov_mm: field of view in mm
         trees: vessels and bronchi
         lesions: lesions, the largest first

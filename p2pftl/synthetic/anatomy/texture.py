@@ -21,7 +21,6 @@ class TextureSpectrum:
         name: name of the texture, which seeds it
         side: side of the cube in voxels
         voxel: side of a voxel in mm
-        exponent: exponent of the spectrum
         shortest, longest: wavelengths in mm
     """
 

@@ -91,7 +91,6 @@ def rasterize_beads(
     """Return the fraction of each pixel of an axial slice that the beads fill, [n, n].
 
     Args:
-        beads: the tree
         z: position of the slice in mm
         thickness: slice thickness in mm
         n: side of the image in pixels

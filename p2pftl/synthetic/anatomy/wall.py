@@ -44,8 +44,6 @@ def paint_wall(canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, in
     """Paint everything around the chest cavity.
 
     Args:
-        canvas: image to paint on
-        build: body measurements of the patient
         u: level from lung apex (0) to base (1)
         tissue: random textures of the slice
         inner: outline of the chest cavity
@@ -132,7 +130,6 @@ def _paint_bone(
     """Paint a bone: marrow inside a cortex of `shell` mm.
 
     Args:
-        canvas: image to paint on
         where: window of the bone
         outline: outline of the bone in the window
         cortex: HU of the cortex

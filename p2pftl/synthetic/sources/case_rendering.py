@@ -40,8 +40,6 @@ def render_cases(
 
     Args:
         module: module that the processes run; it calls serve_cases()
-        cases: the cases
-        folder: cache folder
         progress: called with the number of finished files and their total
 
     Raises:
@@ -124,7 +122,6 @@ def serve_cases(
 
     Args:
         requests: the cases, with the path of their file
-        responses: stream for the responses
         render: renders a case, as a dict, and writes it to a path
     """
     for line in requests:

@@ -298,7 +298,6 @@ class SyntheticSeries:
     Attributes:
         patient: local key of the patient
         request: request that renders the anatomy
-        scanner: settings of the scanner
         folder: folder of the files 0001.dcm, 0002.dcm, ...; it exists only when complete
     """
 

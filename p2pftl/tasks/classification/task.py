@@ -44,7 +44,6 @@ class ClassificationTask(LocalTask):
     All twins are tested on the same test cohort.
 
     Attributes:
-        classes: number of classes
         features: cached outputs of frozen layers, shared by the twins of a process; None: no cache
         knowledge: how the twin learns from received models; needs `peer_model`
         peer_model: second network, for a received model; shared too
@@ -145,9 +144,6 @@ class ClassificationTask(LocalTask):
         """Return the input of a knowledge policy: this twin's model in `round`, and its data.
 
         Args:
-            vector: parameters of the twin's model
-            round: number of the round
-            data: the twin's current data
             peer_model: second network, for another model
         """
         return Student(

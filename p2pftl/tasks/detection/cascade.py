@@ -64,7 +64,6 @@ class Cascade(nn.Module):
     """All stages of a cascade.
 
     Args:
-        spec: settings of the detector
         classes: number of classes, with the background
         levels: names of the feature maps that regions are pooled from, finest first
     """
@@ -94,7 +93,6 @@ class Cascade(nn.Module):
         """Return the weighted losses of all stages by name; uses torch's random state.
 
         Args:
-            features: feature maps by name
             proposals: boxes of the region proposal network for each image, [n, 4]
             truth: findings of each image
             size: side of the square images in pixels
@@ -119,7 +117,6 @@ class Cascade(nn.Module):
         """Apply all stages to the proposals.
 
         Args:
-            features: feature maps by name
             proposals: boxes of the region proposal network for each image, [n, 4]
             size: side of the square images in pixels
 
@@ -174,7 +171,6 @@ def compute_stage_losses(
         logits: class scores of all regions, [n, classes]
         deltas: predicted deltas of all regions, [n, 4]
         samples: sampled regions of each image
-        stage: settings of the stage
     """
     kinds = torch.cat([sample.kinds for sample in samples])
     boxes = torch.cat([sample.boxes for sample in samples])
@@ -196,7 +192,6 @@ def refine_proposals(
     Args:
         deltas: predicted deltas of all regions, [n, 4]
         samples: sampled regions of each image
-        stage: settings of this stage
         size: side of the square images in pixels
     """
     refined = []

@@ -39,7 +39,6 @@ class CascadeStage:
     Attributes:
         iou: overlap with a finding (IoU) from which a proposal counts as one
         deviation: unit of the box deltas (x, y, width, height)
-        weight: weight of the stage's loss
     """
 
     iou: float

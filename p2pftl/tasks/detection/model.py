@@ -51,9 +51,7 @@ class Detector:
         """Build the network and set its initial parameters.
 
         Args:
-            spec: settings of the detector
             classes: number of classes, with the background
-            seed: seed of the random initial parameters
             start: initial parameters; None: as `init_detector_vector` returns them
 
         Raises:

@@ -24,7 +24,6 @@ class SavedDetector(DetectorNetwork):
     """Finds boxes in grey images of one size.
 
     Args:
-        spec: settings of the detector
         classes: number of classes, with the background
         size: side of the images in pixels
     """

@@ -99,9 +99,6 @@ class DetectionObjective(Objective):
     """Batches of images with boxes, and the detector's own loss.
 
     Attributes:
-        model: the detector
-        cohort: training images with boxes
-        recipe: settings of the augmentation
         key: seed, twin and round
     """
 

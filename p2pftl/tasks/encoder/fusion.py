@@ -29,7 +29,6 @@ def average_encoders(encoders: Sequence[Vector], weights: Sequence[float]) -> Ve
     """Return the weighted mean of encoders that started from the same values.
 
     Args:
-        encoders: parameters of the encoders
         weights: one per encoder; they are scaled to a sum of 1
 
     Raises:
@@ -60,9 +59,7 @@ def fuse_encoders(
         encoders: parameters of the encoders to merge
         weights: one per encoder
         images: sets of images without labels, [n, 1, H, W] float32; sizes may differ between sets
-        fusion: how to merge
         masking: masks for the student's masked-image loss
-        seed: seed of the run
         stage: number of this fusion, which gives it random numbers of its own
 
     Raises:
@@ -155,12 +152,9 @@ class _FusionLoss:
     """Computes the student's loss for a batch.
 
     Args:
-        model: the student
         images: sets of images
         teacher_features: normalised features for each set of images and each teacher
         weights: one per teacher, with a sum of 1
-        fusion: settings of the fusion
-        masking: masks for the masked-image loss
     """
 
     def __init__(
@@ -192,7 +186,6 @@ class _FusionLoss:
             index: number of the set of images
             rows: images of the batch
             alignments: matrices P_k, [teachers, C, C]
-            generator: draws the masks
         """
         images = torch.from_numpy(self.images[index][rows])
         features = normalize_features(self.model.features(images))

@@ -27,7 +27,6 @@ class Domain:
     Attributes:
         train: images that the probe is fitted to
         test: images that it is scored on, of other patients
-        classes: number of classes
     """
 
     train: Cohort
@@ -45,7 +44,6 @@ class EncoderProbe:
         model: network for the computation, with decoder or head; its parameters are overwritten
         start: initial parameters of the run
         cohorts: images of the twin by split
-        classes: number of classes of the twin
     """
 
     model: UniversalModel
@@ -86,7 +84,6 @@ def pool_features(model: UniversalModel, encoder: Vector, cohort: Cohort) -> Flo
 
     Args:
         model: network for the computation; its parameters are overwritten
-        encoder: parameters of the encoder
         cohort: N images
     """
     model.load(replace_encoder(model.to_vector(), encoder))
@@ -129,7 +126,6 @@ def ridge_scores(
         train: features of the training images, [M, D]
         labels: their classes, [M]
         test: features of the images to score, [N, D]
-        classes: number of classes
         ridge: penalty on the squared weights
     """
     counts = np.bincount(labels, minlength=classes)

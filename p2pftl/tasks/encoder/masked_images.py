@@ -35,7 +35,6 @@ class MaskedImageTask(LocalTask):
     """Trains an encoder to restore masked images of a twin, without their labels.
 
     Attributes:
-        masking: which part of an image is masked
         receive_only: whether the twin only receives updates and does not train
         classes: number of classes of the twin, for a linear probe on its test images; 0: no probe
     """
@@ -111,10 +110,7 @@ def draw_masks(n: int, side: int, masking: Masking, generator: np.random.Generat
     Every image has the same number of masked squares.
 
     Args:
-        n: number of images
         side: side of the images in pixels
-        masking: size and share of the masked squares
-        generator: draws the squares
 
     Raises:
         DataError: E315, if the images cannot be divided into whole squares
@@ -168,10 +164,7 @@ class MaskedImageObjective(Objective):
 
     Attributes:
         model: encoder with a decoder
-        cohort: training images
-        recipe: settings of the augmentation
         key: seed, twin and round
-        masking: which part of an image is masked
     """
 
     model: UniversalModel

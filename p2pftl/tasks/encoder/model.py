@@ -65,10 +65,7 @@ class UniversalModel(Model):
         """Build the network and set its initial parameters.
 
         Args:
-            spec: settings of the encoder
             classes: outputs of the head; 0 for a decoder of masked images
-            seed: seed of the random initial parameters
-            compute: computing settings
             weights: .safetensors file with initial parameters of the encoder, and of the decoder if
                 it has one; None: all random
 
@@ -151,7 +148,6 @@ def read_encoder_weights(weights: str, layout: ParameterLayout) -> dict[str, Vec
 
     Args:
         weights: .safetensors file
-        layout: layout of the network
 
     Raises:
         ScenarioError: E127, if the file has no encoder with this layout

@@ -45,7 +45,6 @@ class SavedEncoder(nn.Module):
     """A trained encoder outside its run, with its head if it has one.
 
     Args:
-        spec: settings of the encoder
         classes: classes of the twin; 0 for no head
         outputs: outputs of the head, of which the first `classes` are used
     """

@@ -21,7 +21,6 @@ def compute_label_metrics(
     Args:
         logits: [N, labels], above 0 for a label that the image probably has
         targets: [N, labels], 0, 1, or NaN for an unknown label
-        names: names of the labels
 
     Returns:
         - auroc, average_precision, f1: mean over the labels where they are defined

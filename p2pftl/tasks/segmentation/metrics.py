@@ -24,7 +24,6 @@ def compute_segmentation_metrics(
     it.
 
     Args:
-        cohort: the volumes and their masks
         answers: class of each voxel, for each volume
 
     Returns:

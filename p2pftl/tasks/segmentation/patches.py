@@ -44,13 +44,10 @@ def draw_patches(
     """Return `count` random patches of each volume in `rows`.
 
     Args:
-        cohort: the volumes
-        rows: rows of the cohort
         window: sides of a patch; two for slices, three for volumes
         count: patches per volume
         focus: probability that a patch contains a given voxel of a random contoured structure
         flip: whether to mirror half of the patches left to right
-        generator: source of all random numbers
         context: neighbouring slices on each side that are further channels
     """
     box = (1,) * (3 - len(window)) + window
@@ -124,7 +121,6 @@ def _draw_corner(
         shape: sides of the volume
         box: sides of the box
         focus: probability that the box contains a random voxel of a random structure
-        generator: source of all random numbers
     """
     last = [max(size - side, 0) for size, side in zip(shape, box, strict=True)]
     if not structures or generator.random() >= focus:

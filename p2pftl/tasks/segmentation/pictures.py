@@ -31,9 +31,7 @@ def draw_patients(cohort: VolumeCohort, answers: Sequence[Labels], path: Path) -
     Each is a slice with the outlines of the masks, above the same slice with those of the answer.
 
     Args:
-        cohort: the volumes and their masks
         answers: class of each voxel, for each volume
-        path: file to write
     """
     dice = [_compute_mean_dice(cohort, row, answer) for row, answer in enumerate(answers)]
     order = sorted(range(len(cohort)), key=lambda row: (-dice[row], row))

@@ -31,7 +31,6 @@ def segment_volumes(
 
     Args:
         network: returns the logits [B, classes, ...] of patches [B, 1 + 2 context, ...]
-        cohort: the volumes
         window: sides of the windows; two for slices, three for volumes
         context: neighbouring slices on each side that are further channels
     """
