@@ -165,8 +165,7 @@ class DistillationLoss(Protocol):
     start: Vector
 
     def common_depth(self, frozen: int) -> int:
-        """Return how many of the `frozen` first layer groups are equal in all models of local
-        training.
+        """Return how many of the first `frozen` layer groups are equal in all models used.
 
         Equal means bit for bit, so that their features have to be computed only once.
         """

@@ -37,8 +37,7 @@ def prepare_torch() -> None:
 
 
 def _keep_freed_memory() -> None:
-    """Let glibc keep freed memory for the next step instead of giving it back to the kernel, page
-    by page, at every layer.
+    """Let glibc keep freed memory for the next step, instead of releasing it at every layer.
 
     Measured on two cores: scoring takes half the time, training four fifths. Other C libraries are
     left as they are.

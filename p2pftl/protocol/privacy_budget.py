@@ -64,8 +64,9 @@ class PrivacyBudget:
     def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
     ) -> LocalTrainingResult | None:
-        """Train as `Task.train_locally` does; None if the budget is too small for that. Call
-        `charge` next.
+        """Train as `Task.train_locally` does; return None if the budget is too small.
+
+        Call `charge` next.
 
         Raises:
             TrainingDiverged: E340

@@ -95,9 +95,7 @@ def count_days_to_recovery(curve: DayCurve, metric: Metric, limit: float) -> flo
 
 
 def list_recoveries(history: RunHistory) -> list[Recovery]:
-    """Return what followed each change of a protocol; nothing without
-    `evaluate.recovery_threshold`.
-    """
+    """Return the recovery after each protocol change, if `evaluate.recovery_threshold` is set."""
     state, scores = history.last_state, history.scores["test"]
     settings = state.plan.facts.get("recovery") if state.plan else None
     if settings is None:

@@ -48,8 +48,9 @@ def save_final_models(
     constants: Mapping[str, Vector],
     run_digest: str | None,
 ) -> float | None:
-    """Write the models of all twins as safetensors files: the last ones, and to a subfolder the
-    best ones. Proxies and experts have subfolders of their own.
+    """Write the last model of each twin as a safetensors file.
+
+    The best models, proxies and experts go to subfolders of their own.
 
     Args:
         plan: plan of the run; `scenario.models` says which parameters are saved

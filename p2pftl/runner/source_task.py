@@ -304,7 +304,7 @@ def _load_source_model(
 def _collect_study_keys(
     federation: Federation, *, only_test: bool = False, but_test: bool = False
 ) -> set[tuple[object, ...]]:
-    """Return a key for each study: its place in a file, or for synthetic CT seed and patient.
+    """Return a key for each study: its place in a file, or seed and patient if synthetic.
 
     Args:
         but_test: all studies except those of the test split

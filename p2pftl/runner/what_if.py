@@ -52,7 +52,7 @@ def score_rescanned_slices(run: Path, name: str, now: Scanner, then: Scanner) ->
         then: scanner with the other protocol
 
     Raises:
-        ScenarioError: E118, if there are no synthetic CT, no validation slices or no saved model;
+        ScenarioError: E118, if there is no synthetic CT, no validation slices or no saved model;
             and the errors of a scenario that cannot be loaded
         CheckpointError: E502, if the saved model does not fit the scenario
     """

@@ -49,9 +49,7 @@ def iterate_senders(
 def describe_secure_aggregation(
     settings: ProtocolSettings, topology: Topology, shards: Mapping[str, Shard]
 ) -> dict[str, Any]:
-    """Return the entry `secure_aggregation` for the facts of a plan, see `audit_exchange`; empty
-    without.
-    """
+    """Return the plan's facts on `secure_aggregation`, empty if off; see `audit_exchange`."""
     if settings.secure_aggregation is None:
         return {}
     samples = {name: len(shard.train) for name, shard in shards.items()}

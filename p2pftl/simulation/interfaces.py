@@ -30,7 +30,7 @@ class MessageDelivered:
     """A message has reached its receiver, or was lost.
 
     Attributes:
-        message_id: `Message.message_id`
+        envelope_id: `Envelope.envelope_id`
         lost: whether the process of its sender or receiver died before the delivery
     """
 

@@ -54,7 +54,7 @@ class Worker:
     A state is saved after a round, as often as the checkpoint store says, and at the end.
 
     Args:
-        short_training_time: if the last local trainings of all members took less than this
+        short_training_time: if the last training runs of all members took less than this
             together, in seconds, and the pace is synchronous, local training is computed in the
             step that begins it. This takes one call per round instead of two, but reports the
             previous round later.
@@ -74,7 +74,7 @@ class Worker:
         self.short_training_time = short_training_time
         self.members: dict[str, Participant] = {}
         self._unsaved: dict[str, int] = {}
-        # trainings that are not computed yet: virtual time of their end, by participant
+        # training runs that are not computed yet: virtual time of their end, by participant
         self._started_trainings: dict[str, float] = {}
         self._training_times: dict[str, float] = {}  # seconds of the last one, by participant
 
@@ -139,9 +139,7 @@ class Worker:
         return step
 
     def advance(self, name: str, until: float) -> StepResult:
-        """Advance `name` up to the virtual time `until`, or to the beginning of its next local
-        training.
-        """
+        """Advance `name` to the virtual time `until`, or until it next starts training."""
         if self._started_trainings.get(name, math.inf) < until:
             self.train_locally(name)
         step = self._advance(name, until)

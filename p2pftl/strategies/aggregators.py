@@ -128,8 +128,9 @@ def _sort_by_sender(updates: Sequence[WeightedUpdate]) -> list[WeightedUpdate]:
 def _average_models(
     copies: Sequence[SharedModel], shares: Sequence[float]
 ) -> tuple[Vector, list[float]]:
-    """Return the mean of `copies` weighted by `shares`, the plain mean where all are 0, and the
-    weights given.
+    """Return the mean of `copies` weighted by `shares`, and the weights given.
+
+    Where all shares are 0, the mean is unweighted.
     """
     total = sum(shares)
     weights = [share / total if total > 0 else 1 / len(copies) for share in shares]

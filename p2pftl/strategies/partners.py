@@ -126,8 +126,9 @@ def _choose_random_neighbours(
 def _draw_neighbour_positions(
     count: int, among: int, me: str, round: int, seed: int
 ) -> tuple[int, ...]:
-    """Return the sorted positions; cached, because with a synchronous pace each neighbour draws
-    them too.
+    """Return the sorted positions.
+
+    Cached, because with a synchronous pace each neighbour draws them too.
     """
     chosen = make_generator(seed, "partners", me, round).choice(among, count, replace=False)
     return tuple(sorted(chosen.tolist()))

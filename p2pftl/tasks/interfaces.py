@@ -332,8 +332,10 @@ class NetworkPolicy(Protocol):
     def make_batch(
         self, cohort: Any, rows: RowIndices, recipe: Recipe, generator: np.random.Generator
     ) -> Batch:
-        """Return a training batch; by default images as the recipe augments them, and their
-        classes, or values if they have `targets`.
+        """Return a training batch.
+
+        By default: the images as the recipe augments them, and their classes, or their values if
+        they have `targets`.
 
         Args:
             cohort: training data of the twin

@@ -26,8 +26,9 @@ def inspect_network(
     compute: Compute,
     recipe: Recipe,
 ) -> tuple[ParameterLayout, Compute, dict[str, list[float]]]:
-    """Return the layout of a twin's vector, `compute` as the task can use it, and the `mean` and
-    `std` by which the network's input is normalised.
+    """Return a twin's parameter layout, the usable `compute`, and the input normalisation.
+
+    The normalisation is the `mean` and `std` of the network's input.
 
     Importing torch takes about a second.
 

@@ -284,7 +284,7 @@ def _average_evaluations(
 
     Args:
         curves: scores by twin
-        steps_over_time: time of each local training, and the steps of all twins until then
+        steps_over_time: time of each training run, and the steps of all twins until then
     """
     rounds: dict[int, dict[str, CurvePoint]] = defaultdict(dict)
     for twin, points in curves.items():

@@ -131,7 +131,7 @@ def set_head_from_statistics(
             [classes, width, 1, 1], and the bias [classes]
         shrink: see `fit_linear_discriminant`
         towards: see `fit_linear_discriminant`
-        fit: computes weight and bias
+        solve: computes weight and bias
     """
     classes = layout.shapes[-1][0]
     if not get_class_counts(statistics, classes).any():

@@ -61,8 +61,7 @@ class DistillationPolicy(Protocol):
     """Interface of knowledge distillation between twins (entry point `p2pftl.knowledge`)."""
 
     def relative_cost(self, teachers: int) -> float:
-        """Return the computing time of local training with `teachers` teachers, relative to one
-        without.
+        """Return the training time with `teachers` teachers, relative to that with none.
 
         A forward pass is a third of a training step, a backward pass two thirds.
         """
@@ -99,8 +98,7 @@ class ParameterExtension(Protocol):
         ...
 
     def equivalent_samples(self, seen: int, held: int) -> int:
-        """Return the cost of local training, as a number of images in local training without this
-        policy.
+        """Return the cost of local training, in images trained on without this policy.
 
         Args:
             seen: images that training sees, repeats counted

@@ -142,8 +142,7 @@ def _conv_norm_relu(inputs: int, outputs: int, dimensions: int, kernel: int = 3)
 
 
 def _build_compact(classes: int, dimensions: int = 2) -> GroupedNetwork:
-    """Build our own network of about 89,000 parameters, for small grey images and short local
-    trainings.
+    """Build our own network (about 89,000 parameters) for small grey images and short training.
 
     It uses BatchNorm, not GroupNorm: on synthetic CT slices (ground glass or not, 8 twins,
     Dirichlet 0.3, 60 steps each) BatchNorm reached AUROC 0.97, GroupNorm and no normalisation 0.65.

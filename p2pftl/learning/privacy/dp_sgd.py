@@ -86,7 +86,7 @@ class PrivateTraining:
         network: network to compute with; its parameters are overwritten
         transfer: policy that may add a term to the loss
         key: seed, twin and round
-        source: random numbers, which no other local training may use
+        source: random numbers, which no other training run may use
     """
 
     network: FlatNetwork

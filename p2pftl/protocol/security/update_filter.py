@@ -112,8 +112,7 @@ def is_part_inverted(
 
 
 def discount_refused(policy: Policy, refused: int) -> Policy:
-    """Return an aggregator or coordinator that expects `refused` attackers fewer, if it expects
-    any.
+    """Return an aggregator or coordinator that expects `refused` fewer attackers, if any.
 
     Otherwise a robust rule would leave out as many honest models as well, or lack inputs.
     """

@@ -1,8 +1,7 @@
 """Read the configuration, dose and geometry of a scanner from the header of a CT image.
 
 A missing value is None, never zero; so is a value that no scanner can have, and its attribute is
-named in `odd_values`. Texts are only kept
-if `header_text` or `protocol_names` knows them.
+named in `odd_values`. Texts are only kept if `header_text` or `protocol_names` knows them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """De-identify scan protocol names with an allow list of words.
 
 A protocol's name is free text, and operators do type names and numbers of patients into it. So a
-word is kept only if it is in the list below, a number only with a unit (lists
-of what is forbidden always leak). A site can allow its own names by patterns.
+word is kept only if it is in the list below, a number only with a unit (lists of what is forbidden
+always leak). A site can allow its own names by patterns.
 """
 
 from __future__ import annotations

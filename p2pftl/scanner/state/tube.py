@@ -1,9 +1,9 @@
 """Model of the X-ray tube: heat, damage, failures, arcs, output and remaining life.
 
 The anode cools by Newton's law; the failure rate is a Weibull hazard over the damage, which is
-counted in equivalent seconds of scanning. A day has a least damage:
-vacuum, bearing and oil age in a tube that is hardly used. All constants are assumptions and fields
-of `TubeConstants`; sources disagree on tube life by a factor of 2 to 4.
+counted in equivalent seconds of scanning. A day has a least damage: vacuum, bearing and oil age in
+a tube that is hardly used. All constants are assumptions and fields of `TubeConstants`; sources
+disagree on tube life by a factor of 2 to 4.
 Units: kV, mA, s, J; 1 heat unit (HU) = 0.71 J.
 """
 

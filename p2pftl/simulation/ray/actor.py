@@ -350,7 +350,7 @@ class WorkerActor:
 
         Args:
             run: number of the start that they belong to
-            messages: messages without payload, each with the index of its payload
+            envelopes: messages without payload, each with the index of its payload
         """
         with self._change:
             if run != self._run:
@@ -419,9 +419,7 @@ class WorkerActor:
     # ------------------------------------------------------------------ the worker's thread
 
     def _run_jobs(self) -> None:
-        """Run one job after the other; while there is none, compute local trainings that have
-        started.
-        """
+        """Run jobs in order; when idle, compute any local training that has started."""
         while True:
             fitting = self._worker.next_started_training if self._worker else ""
             try:

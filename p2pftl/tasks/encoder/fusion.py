@@ -87,8 +87,7 @@ def distil_encoders(
 
     It minimises sum_k w_k ||P_k n(f_S(x)) - n(f_k(x))||^2 / channels + masked x the masked-image
     loss. n normalises the channels of each cell. P_k is a matrix that starts as the identity, is
-    learnt too, and is not kept. Arguments and errors are those of
-    `fuse_encoders`.
+    learnt too, and is not kept. Arguments and errors are those of `fuse_encoders`.
     """
     check_unlabelled(images)
     teacher_features = [

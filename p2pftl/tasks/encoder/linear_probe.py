@@ -15,8 +15,8 @@ from p2pftl.tasks.encoder.model import UniversalModel, replace_encoder
 
 Floats = npt.NDArray[np.float64]
 PROBE_BATCH_SIZE = 64
-# There are few samples and many features. A penalty of 1 was worse, on synthetic CT that are not
-# used for any result in the docs.
+# There are few samples and many features. A penalty of 1 was worse, on synthetic slices that are
+# not used for any result in the docs.
 RIDGE_PENALTY = 10.0
 
 
