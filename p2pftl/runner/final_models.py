@@ -48,14 +48,13 @@ def save_final_models(
     constants: Mapping[str, Vector],
     run_digest: str | None,
 ) -> float | None:
-    """Write the models of all twins as safetensors files: the last ones, and to a subfolder the
-    best ones. Proxies and experts have subfolders of their own.
+    """Write the last model of each twin as a safetensors file.
+
+    The best models, proxies and experts go to subfolders of their own.
 
     Args:
         plan: plan of the run; `scenario.models` says which parameters are saved
         living: names of the twins that were not lost
-        executor: carries the twins
-        folder: folder of the files
         cards: twin -> what its files say of themselves, from `describe_models`
         constants: what all files hold besides, from `find_pretrained_constants`
         run_digest: digest of the run; None before its end, when twins may be busy with a local

@@ -36,7 +36,6 @@ class RescanScores:
         now: metrics with the present protocol, by key
         then: metrics with the other protocol, by key
         images: number of validation slices
-        metrics: descriptions of the metrics
     """
 
     now: Mapping[str, Any]
@@ -49,13 +48,11 @@ def score_rescanned_slices(run: Path, name: str, now: Scanner, then: Scanner) ->
     """Score a twin's final model on its validation slices, scanned with two protocols.
 
     Args:
-        run: folder of the run
-        name: name of the twin
         now: scanner with the present protocol
         then: scanner with the other protocol
 
     Raises:
-        ScenarioError: E118, if there are no synthetic CT, no validation slices or no saved model;
+        ScenarioError: E118, if there is no synthetic CT, no validation slices or no saved model;
             and the errors of a scenario that cannot be loaded
         CheckpointError: E502, if the saved model does not fit the scenario
     """

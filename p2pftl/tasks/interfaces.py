@@ -332,14 +332,14 @@ class NetworkPolicy(Protocol):
     def make_batch(
         self, cohort: Any, rows: RowIndices, recipe: Recipe, generator: np.random.Generator
     ) -> Batch:
-        """Return a training batch; by default images as the recipe augments them, and their
-        classes, or values if they have `targets`.
+        """Return a training batch.
+
+        By default: the images as the recipe augments them, and their classes, or their values if
+        they have `targets`.
 
         Args:
             cohort: training data of the twin
             rows: rows of the cohort to use
-            recipe: settings of the augmentation
-            generator: source of all random numbers
         """
         import torch
 
@@ -351,12 +351,7 @@ class NetworkPolicy(Protocol):
 
     @abstractmethod
     def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
-        """Return the loss of a batch, a scalar.
-
-        Args:
-            outputs: output of the network
-            targets: targets of the batch
-        """
+        """Return the loss of a batch, a scalar."""
         ...
 
     def make_example_targets(self, outputs: Tensor) -> Any:
@@ -370,7 +365,6 @@ class NetworkPolicy(Protocol):
 
         Args:
             outputs: logits, [B, classes, ...]
-            targets: targets of the batch
 
         Returns:
             bool of the shape of the logits; several classes are possible where the truth is unknown

@@ -26,8 +26,6 @@ class Student:
     Attributes:
         model: network for the twin's model; holds no values yet
         peer_model: second network, for another model
-        vector: parameters of the twin's model
-        cohort: training data
         recipe: optimizer, batches and augmentation
         key: seed, twin and round
         features: cache for the output of frozen layers of `model`, None for no cache
@@ -63,8 +61,7 @@ class DistillationPolicy(Protocol):
     """Interface of knowledge distillation between twins (entry point `p2pftl.knowledge`)."""
 
     def relative_cost(self, teachers: int) -> float:
-        """Return the computing time of local training with `teachers` teachers, relative to one
-        without.
+        """Return the training time with `teachers` teachers, relative to that with none.
 
         A forward pass is a third of a training step, a backward pass two thirds.
         """
@@ -88,12 +85,7 @@ class ParameterExtension(Protocol):
     """
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        """Return the layout of its parameters, with positions counted from the end of the model.
-
-        Args:
-            spec: the model
-            layout: layout of the model
-        """
+        """Return the layout of its parameters, with positions counted from the end of the model."""
         ...
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
@@ -102,13 +94,11 @@ class ParameterExtension(Protocol):
         Args:
             plan: training plan for the model alone
             layout: layout of the model and the policy's parameters
-            round: number of the round
         """
         ...
 
     def equivalent_samples(self, seen: int, held: int) -> int:
-        """Return the cost of local training, as a number of images in local training without this
-        policy.
+        """Return the cost of local training, in images trained on without this policy.
 
         Args:
             seen: images that training sees, repeats counted
