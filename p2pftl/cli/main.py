@@ -420,22 +420,13 @@ def report(folder: RunFolderArgument) -> int:
     return runner.rebuild_report(folder)
 
 
-def _print_version(asked: bool) -> None:
-    if asked:
+@app.callback(invoke_without_command=True)
+def _read_global_options(
+    version: Annotated[bool, typer.Option("--version", help="Print the version.")] = False,
+) -> None:
+    if version:
         print_text(f"p2pftl {__version__}")
         raise typer.Exit
-
-
-@app.callback()
-def _read_global_options(
-    version: Annotated[
-        bool,
-        typer.Option(
-            "--version", callback=_print_version, is_eager=True, help="Print the version."
-        ),
-    ] = False,
-) -> None:
-    pass
 
 
 for panel, commands in {

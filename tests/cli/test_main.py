@@ -182,7 +182,7 @@ def test_short_help_works_and_flags_show_no_type(command: str) -> None:
 
 
 def test_help_begins_with_new_plan_and_run_and_sets_expert_options_apart() -> None:
-    commands = re.findall(r"^│ ([a-z]+) ", run_command("--help")[1], re.MULTILINE)
+    commands = re.findall(r"^│ ([a-z]+) ", CliRunner().invoke(app, ["-h"]).stdout, re.MULTILINE)
     assert commands[:3] == ["new", "plan", "run"]
     usual, _, advanced = run_command("run", "--help")[1].partition("Advanced options")
     assert "--out" in usual
