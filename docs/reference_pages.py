@@ -75,6 +75,8 @@ def _describe_values(
         return ", ".join(sorted(dict.fromkeys(texts), key=OWN.__eq__))
     if schema.get("properties", {}).get("use", schema).get("description", "").startswith("FILE:"):
         return OWN
+    if "not" in schema:
+        return "settings of the policy that `method` chose"
     if "properties" in schema:
         choice, identity = _find_choice(schema), json.dumps(schema["properties"])
         if identity not in anchors:

@@ -32,7 +32,7 @@ from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.simulator.config import Ageing, PatientWorkload, SimulationConfig
 from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
 from p2pftl.scanner.state.tube import TubeConstants
-from p2pftl.scenario.methods import METHODS
+from p2pftl.scenario.methods import METHODS, POLICY_KEYS
 from p2pftl.scenario.model_section import ModelSection
 from p2pftl.scenario.parsing.dataclass_forms import (
     DefaultPolicy,
@@ -505,6 +505,11 @@ def build_json_schema() -> Mapping[str, Any]:
     schema = build_form(Scenario).model_json_schema()
     optional = {"name", "seed"}  # `load_scenario` chooses them if they are missing
     schema["required"] = [key for key in schema["required"] if key not in optional]
+    for key in POLICY_KEYS:  # `method` supplies their `use`
+        choices = schema["properties"][key].get("oneOf") or schema["properties"][key]["anyOf"]
+        choices.append({"type": "object", "not": {"required": ["use"]}})
+    schema["if"] = {"not": {"required": ["method"]}}
+    schema["then"] = {"properties": {key: {"required": ["use"]} for key in POLICY_KEYS}}
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         **schema,
