@@ -18,7 +18,15 @@ SCENARIOS = sorted((ROOT / "scenarios").rglob("*.yaml"))
 FAR = {"E101", "E127", "E301"}
 
 
-@pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
+# those on real data read every file
+@pytest.mark.parametrize(
+    "path",
+    [
+        pytest.param(path, marks=[pytest.mark.slow] * ("shared/data" in path.read_text()))
+        for path in SCENARIOS
+    ],
+    ids=lambda path: path.stem,
+)
 def test_a_shipped_scenario_is_valid_and_compiles_into_a_plan(path: Path) -> None:
     try:
         plan = compile_plan(load_scenario(path))
