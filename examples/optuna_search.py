@@ -8,11 +8,9 @@ import p2pftl
 
 
 def objective(trial):
-    training = {"lr": trial.suggest_float("lr", 1e-3, 0.3, log=True)}
-    training["momentum"] = trial.suggest_float("momentum", 0.0, 0.95)
-    run = p2pftl.run(
-        sys.argv[1], training=training, seed=1, out=f"runs/search/{trial.number}", quiet=True
-    )
+    lr, out = trial.suggest_float("lr", 1e-3, 0.3, log=True), f"runs/search/{trial.number}"
+    training = {"lr": lr, "momentum": trial.suggest_float("momentum", 0.0, 0.95)}
+    run = p2pftl.run(sys.argv[1], training=training, seed=1, out=out, quiet=True)
     scores = run.curves.query("split == 'validation' and metric == 'balanced_accuracy'")
     return scores.groupby("twin").value.last().mean()  # never test scores: they judge the winner
 

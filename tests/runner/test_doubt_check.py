@@ -132,7 +132,7 @@ def test_the_live_view_marks_a_suspect_and_says_each_reason_once() -> None:
     console.print(display.draw(120, 30))
     output = console.export_text()
     assert "! suspected" in output
-    assert output.count("of x: huge") == output.count("x is suspected") == 1
+    assert output.count("of x: huge") == output.count("x is a suspected") == 1
 
 
 @pytest.mark.parametrize("width", [60, 80])

@@ -106,10 +106,10 @@ def test_the_starter_is_valid_and_shows_its_keys(
 def test_what_the_starter_has_commented_out_is_valid_too(tmp_path: Path) -> None:
     path = write_starter(str(tmp_path / "mine.yaml")).path
     lines = path.read_text().splitlines()
-    path.write_text("\n".join([*lines[:2], *(line.removeprefix("# ") for line in lines[2:])]))
+    path.write_text("\n".join([*lines[:3], *(line.removeprefix("# ") for line in lines[3:])]))
     scenario = load_scenario(path)
-    assert scenario.cloud is not None
-    assert scenario.variants
+    assert scenario.arrivals is not None
+    assert scenario.partners.k == 1
 
 
 def test_the_starter_overwrites_only_when_forced(tmp_path: Path) -> None:
