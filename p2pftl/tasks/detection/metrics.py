@@ -1,8 +1,7 @@
 """COCO average precision and other detection metrics.
 
 It is implemented here because torchmetrics' MeanAveragePrecision needs pycocotools or
-faster-coco-eval. Both agree where torchmetrics' own torch version can be made to run
-(tests/tasks/detection/test_average_precision.py).
+faster-coco-eval. A test compares the two.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 from __future__ import annotations
 
-import sys
-from types import ModuleType
-from typing import Any
-
 import numpy as np
 import pytest
 import torch
@@ -75,22 +71,11 @@ def test_kinds_count_alike_and_absent_ones_not() -> None:
     assert score["confusion"] == [[0, 0, 0, 0], [0, 1, 0, 0], [0, 0, 1, 0], [0, 0, 0, 0]]
 
 
-@pytest.fixture
-def torchmetrics_map(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Torchmetrics' own computation in torch, which asks for pycocotools although boxes do not need
-    it.
-    """
-    from torchmetrics.detection import _mean_ap  # a second and a half of imports
-
-    for name in ("pycocotools", "pycocotools.mask"):
-        monkeypatch.setitem(sys.modules, name, ModuleType(name))
-    monkeypatch.setattr(_mean_ap, "_PYCOCOTOOLS_AVAILABLE", True)
-    return _mean_ap.MeanAveragePrecision
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_it_is_what_torchmetrics_computes(seed: int, torchmetrics_map: Any) -> None:
+def test_it_is_what_torchmetrics_computes(seed: int) -> None:
+    from torchmetrics.detection import MeanAveragePrecision  # a second and a half of imports
+
     rng = make_generator(seed, "boxes")
     there, guessed = [], []
     for _ in range(6):
@@ -114,7 +99,7 @@ def test_it_is_what_torchmetrics_computes(seed: int, torchmetrics_map: Any) -> N
                 torch.tensor(types),
             )
         )
-    oracle = torchmetrics_map(iou_thresholds=list(IOUS))
+    oracle = MeanAveragePrecision(iou_thresholds=list(IOUS))
     oracle.update(
         [{"boxes": one.boxes, "scores": one.scores, "labels": one.kinds} for one in guessed],
         [{"boxes": one.boxes, "labels": one.kinds} for one in there],
