@@ -9,6 +9,7 @@ from typing import Protocol
 
 import torch
 from torch import Tensor
+from torch.hub import get_dir
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
@@ -119,9 +120,9 @@ def _from_torchvision(spec: ModelSpec, where: str) -> dict[str, Tensor]:
     except (OSError, RuntimeError):
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
-            "the download is incomplete or failed",
+            "the download failed; is this machine offline?",
             where=where,
-            fix=file_hint,
+            fix=f"copy {members[spec.weights].url} to {get_dir()}/checkpoints, or {file_hint}",
         ) from None
     # Its files for densenet are older than its names of the layers.
     return {re.sub(_OLD_DENSENET_NAME, r"\1\2", name): state[name] for name in state}
