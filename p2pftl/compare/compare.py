@@ -470,6 +470,7 @@ def _write_result_files(
     yield from _format_losses(results)
     if info.unit == "twins":
         yield from per_twin_tests.format_twin_tests(results)
+    yield from (f"note {caveat}" for caveat in results.list_caveats())
     for cell, reason in info.failed.items():
         yield f"{cell} failed: {reason}"
     yield f"report {out / HTML_FILE}"
@@ -481,7 +482,7 @@ def _format_headline_table(results: ComparisonResults) -> Iterator[str]:
     title = f"synthetic test {lead.title}" if results.synthetic else f"test {lead.title}"
     twins = f" of {results.selected_twins}" if results.selected_twins.names else ""
     seeds = format_count(len(results.seeds), "seed")
-    yield f"{title}{twins}, {seeds}, differences to {results.baseline}"
+    yield f"{title}{twins}, {seeds}: mean [95 % interval], difference to {results.baseline}"
     names = [results.mark_variant(row.variant) for row in rows]
     width = max(map(len, names))
     for name, row in zip(names, rows, strict=True):

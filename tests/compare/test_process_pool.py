@@ -283,5 +283,5 @@ def test_a_sweep_compares_the_points_of_a_grid(tmp_path: Path) -> None:
         "sweep", file, "--grid", "training.lr=0.01,0.1", "--seeds", 1, "--out", out
     )
     assert (code, err) == (0, "")
-    assert "differences to lr-0.01" in text
+    assert "difference to lr-0.01" in text
     assert sorted(entry.name for entry in out.iterdir() if entry.is_dir()) == ["lr-0.01", "lr-0.1"]

@@ -222,3 +222,32 @@ def test_a_missing_empty_or_mixed_folder_is_one_error(write, word):
     assert (caught.value.code, caught.value.where) == ("E301", str(DATA))
     assert word in caught.value.problem
     assert not list(Path("scenarios").iterdir())
+
+
+def test_a_folder_of_pictures_gives_a_table_of_methods_with_its_caveats(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The commands of the README."""
+    monkeypatch.chdir(tmp_path)
+    generator = np.random.default_rng(0)
+    for name in ("dark", "light"):
+        (tmp_path / "pictures" / name).mkdir(parents=True)
+        for number in range(10):
+            pixels = generator.integers(0, 100, (16, 16), np.uint8) + np.uint8(
+                99 * (name == "light")
+            )
+            Image.fromarray(pixels).save(tmp_path / "pictures" / name / f"{number}.png")
+    assert CliRunner().invoke(app, ["new", "lungs", "--data", "pictures"]).exit_code == 0
+    small = "--seeds 1 --set rounds=1 --set training.steps=1 --set data.size=16 --out out"
+    result = CliRunner().invoke(app, f"compare lungs.yaml --methods gossip,fedavg {small}".split())
+    assert result.exit_code == 0, result.output
+    methods = [
+        json.loads(Path(f"out/{name}/seed-7/summary.json").read_text())
+        for name in ("gossip", "fedavg")
+    ]
+    assert [summary["cloud"] is None for summary in methods] == [True, False]
+    files = [
+        Path("out", name).read_text() for name in ("compare.html", "summary.md", "summary.tex")
+    ]
+    for text in (result.output, *files):
+        assert all(word in text for word in ("gossip", "fedavg", "E306"))

@@ -102,6 +102,7 @@ class RunResult:
         partial_scores: metrics that are reported by part and patient, the means over the twins
         suspects: participants that were suspected of attacks
         epsilon: the most that a twin spent with DP-SGD, 0 without
+        data_notes: what the data source left out, changed or guessed
     """
 
     variant: str
@@ -120,6 +121,7 @@ class RunResult:
     partial_scores: Mapping[str, PartialScores] = field(default_factory=dict)
     suspects: frozenset[str] = frozenset()
     epsilon: float = 0.0
+    data_notes: tuple[str, ...] = ()
 
     def find_target_round(self, metric: str, target: float) -> Evaluation | None:
         """Return the first of ROUNDS_AT_TARGET consecutive evaluations that reach `target`."""
@@ -241,6 +243,7 @@ def collect_run_result(
         partial_scores=average_twins(test_scores),
         suspects=frozenset(collector.history.last_state.suspicion.suspects),
         epsilon=collector.history.last_state.epsilon,
+        data_notes=tuple(run_summary.get("data_notes", ())),
     )
 
 

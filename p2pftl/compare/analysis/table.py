@@ -49,6 +49,7 @@ from p2pftl.errors import UsageError, suggest_name
 from p2pftl.metrics import MetricSet
 
 OWN_BEST_SHARE = 0.95
+MIN_SEEDS_FOR_BOOTSTRAP = 6
 UNEQUAL_CONDITIONS = "not under the same conditions as the baseline: see Fairness checks"
 
 
@@ -164,6 +165,17 @@ class ComparisonResults:
     @property
     def synthetic(self) -> bool:
         return any(run.synthetic for run in self.runs)
+
+    def list_caveats(self) -> list[str]:
+        """Return what a reader must know of the numbers: notes on the data, and too few seeds."""
+        first_runs = (next(iter(runs.values())) for runs in self.runs_by_variant.values() if runs)
+        caveats = list(dict.fromkeys(note for run in first_runs for note in run.data_notes))
+        if 1 < len(self.seeds) < MIN_SEEDS_FOR_BOOTSTRAP:
+            caveats.append(
+                f"with {len(self.seeds)} seeds the bootstrap intervals of the means are too narrow;"
+                " verdicts rest on the t test"
+            )
+        return caveats
 
     def mark_variant(self, name: str) -> str:
         """Return the name of a variant, with an asterisk if its conditions are not the same."""

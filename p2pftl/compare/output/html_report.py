@@ -36,6 +36,7 @@ from p2pftl.results.formatting import (
     format_metric,
     format_seconds,
 )
+from p2pftl.tasks.interfaces import join_names
 
 MAX_SHORT_LEGEND = 8  # variants
 COST_FORMATTERS: Mapping[str, Callable[[float], str]] = {
@@ -145,6 +146,10 @@ def _render_comparison_header(results: ComparisonResults, info: ComparisonInfo) 
     if results.selected_twins.names:
         note += f" Only the results of these twins count: {results.selected_twins}."
     parts.append(make_tag("p", escape_text(note), class_="note"))
+    parts += [
+        make_tag("p", escape_text(f"Note: {caveat}."), class_="note")
+        for caveat in results.list_caveats()
+    ]
     colours = chart_data.assign_colours(results)
     chart = comparison_charts.draw_means_chart(
         f"Test {lead.title}: seeds, mean, 95 % interval",
@@ -201,9 +206,9 @@ def _summarize_verdicts(results: ComparisonResults) -> str:
         names = [name for name, verdict in verdicts.items() if verdict.claim == claim]
         if names:
             parts.append(f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} {claim}")
-    undecided = sum(verdict.claim == "undecided" for verdict in verdicts.values())
+    undecided = [name for name, verdict in verdicts.items() if verdict.claim == "undecided"]
     if undecided:
-        parts.append(f"no significant difference for {format_count(undecided, 'variant')}")
+        parts.append(f"no significant difference for {join_names(undecided)}")
     text = "; ".join(parts) or "nothing to compare"
     return f"On test {lead.title}, against {results.baseline}: {text}."
 
@@ -234,7 +239,7 @@ def _render_site_tests(results: ComparisonResults) -> str:
     )
     return make_tag(
         "section",
-        make_tag("h2", "Who the models serve"),
+        make_tag("h2", "Results by test set"),
         make_tag("p", escape_text(hint), class_="hint"),
         make_html_table(heads, lines),
         _render_unequal_note(results),

@@ -43,12 +43,14 @@ def format_markdown_tables(results: ComparisonResults) -> str:
         rule = ["---:" if side == "r" else "---" for side in table.alignment]
         rows = "".join(f"| {' | '.join(line)} |\n" for line in (head, rule, *body))
         blocks.append(f"{_escape_markdown(table.caption)}\n\n{rows}")
+    blocks += [f"Note: {_escape_markdown(caveat)}.\n" for caveat in results.list_caveats()]
     return "\n".join(blocks)
 
 
 def format_latex_tables(results: ComparisonResults) -> str:
     """Return the tables as floats of LaTeX, which need the package booktabs."""
     lines = [r"% Written by p2pftl. Needs \usepackage{booktabs}."]
+    lines += [f"% Note: {' '.join(caveat.split())}." for caveat in results.list_caveats()]
     for table in _build_tables(results):
         head, *body = (" & ".join(map(_escape_latex, line)) + r" \\" for line in table.lines)
         lines += [
