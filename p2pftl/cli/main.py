@@ -379,7 +379,7 @@ def new(
     force: Annotated[bool, typer.Option("--force", help="Overwrite NAME.yaml.")] = False,
 ) -> int:
     """Write a starter scenario, for synthetic CT or for a folder of your images."""
-    from p2pftl.scenario.template import write_starter
+    from p2pftl.scenario.starters.template import write_starter
 
     starter = write_starter(name, data=data, force=force)
     path = starter.path

@@ -21,11 +21,11 @@ FORBIDDEN_TEXT = {
 
 def find_faults(package: Path) -> Iterator[str]:
     """Yield "place: problem" for each violation."""
-    files = sorted(package.rglob("*.py"))
+    files = sorted(file for file in package.rglob("*.*") if "__pycache__" not in file.parts)
     for folder, count in Counter(file.parent for file in files).items():
         if count > MAX_FILES_PER_FOLDER:
             yield f"{folder}: {count} files; allowed: {MAX_FILES_PER_FOLDER}"
-    for file in files:
+    for file in (file for file in files if file.suffix == ".py"):
         text = file.read_text("utf-8")
         tree = ast.parse(text)
         is_subpackage = file.name == "__init__.py" and file.parent != package

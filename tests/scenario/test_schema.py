@@ -17,7 +17,7 @@ from p2pftl.scenario.parsing import dataclass_forms
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.schema import build_json_schema
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.scenario.template import write_starter
+from p2pftl.scenario.starters.template import write_starter
 from tests.scenario.conftest import Write, text
 from tests.scenario.test_serialize import RICH
 

@@ -13,7 +13,7 @@ from p2pftl.cli.main import app
 from p2pftl.errors import DataError, UsageError
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.scenario.template import write_starter
+from p2pftl.scenario.starters.template import write_starter
 from tests.data.ct_volume import SECRET, make_volume, write_nifti, write_rtstruct, write_series
 
 DATA = Path("NAME: $1 #größe")

@@ -174,7 +174,7 @@ def _render_table(data: RecognisedData) -> str:
 
 
 def _read_template(name: str) -> str:
-    return files("p2pftl.scenario").joinpath(name).read_text("utf-8")
+    return files("p2pftl.scenario.starters").joinpath(name).read_text("utf-8")
 
 
 def _check_is_free(path: Path, force: bool) -> None:
