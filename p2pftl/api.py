@@ -26,9 +26,11 @@ from p2pftl.results.formatting import format_count
 from p2pftl.results.summary import SUMMARY_FILE, read_metrics
 from p2pftl.runner.run_folder import SCENARIO_FILE, check_outside_scenario, choose_run_path
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.methods import describe_overridden_method
 from p2pftl.scenario.notebook_code import write_module
 from p2pftl.scenario.parsing.yaml_text import Document, parse_yaml, read_document
 from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_method
 from p2pftl.terminal_text import print_text
 
 if TYPE_CHECKING:
@@ -45,6 +47,7 @@ def run(
     out: PathOrText | None = None,
     classes: Mapping[str, Any] | None = None,
     variant: str | None = None,
+    method: str | None = None,
     executor: Literal["local", "ray"] = "local",
     address: str | None = None,
     quiet: bool = False,
@@ -58,6 +61,7 @@ def run(
         out: folder of the run; None for runs/NAME-TIME
         classes: name -> class or function of your own, which the scenario then names without a file
         variant: name of the variant of the scenario to run
+        method: name of a method, such as "fedavg", that replaces that of the scenario
         executor: "local" for all twins in this process, or "ray"
         address: address of a Ray cluster, None to start one on this machine
         quiet: print only the result
@@ -87,7 +91,9 @@ def run(
     document = (
         read_document(file) if file else parse_yaml(_dump(scenario), "", fixed_place="scenario")
     )
-    checked = _load_scenario(file or Path("scenario"), document, settings, classes or {}, variant)
+    checked = _load_scenario(
+        file or Path("scenario"), document, settings, classes or {}, variant, method
+    )
     folder = folder or choose_run_path(checked.name)
     with _restore_torch_settings():
         code = run_scenario(
@@ -321,6 +327,7 @@ def _load_scenario(
     settings: Mapping[str, Any],
     classes: Mapping[str, Any],
     variant: str | None,
+    method: str | None,
 ) -> Scenario:
     """Load a scenario in which the names of `classes` stand for them, in variants too."""
 
@@ -335,7 +342,9 @@ def _load_scenario(
     overrides = list(_write_overrides(refer_to_classes(settings)))
     code = PolicyFile(f"{NOTEBOOK}.py", write_module(classes).encode())
     with provide_policy_file(code) if classes else nullcontext():
-        scenario = load_scenario(path, overrides, variant=variant, document=document)
+        scenario = load_scenario(path, overrides, variant=variant, method=method, document=document)
+    if warning := describe_overridden_method(dump_method(scenario)):
+        print_text(f"warning {warning}")
     for name in classes:
         if not re.search(rf"{NOTEBOOK}:{name}\b", _dump([document.value, overrides])):
             print_text(

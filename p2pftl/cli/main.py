@@ -472,7 +472,7 @@ def _load_scenario(
     twins_per_actor: str | None = None,
 ) -> Scenario:
     from p2pftl.scenario.load import load_scenario
-    from p2pftl.scenario.methods import describe_overridden_method
+    from p2pftl.scenario.methods import describe_overridden_method, list_unequal_settings
     from p2pftl.scenario.serialize import dump_method
 
     changes = [*(settings or ())]
@@ -483,6 +483,11 @@ def _load_scenario(
     scenario = load_scenario(file, changes, variant=variant, method=method)
     if warning := describe_overridden_method(dump_method(scenario)):
         print_text(f"warning {warning}")
+    if method is not None:
+        with suppress(P2pftlError):  # the settings may be valid only with the new method
+            before = dump_method(load_scenario(file, changes, skip_source_task=True))
+            for change in list_unequal_settings(dump_method(scenario), before):
+                print_text(f"note {method} {change}")
     return scenario
 
 

@@ -41,17 +41,16 @@ def add_bounds(rows: Sequence[Variant], file: Path) -> list[Variant]:
                 fix="give the variant another name",
             )
         variants.append(replace(row, bound=BOUNDS.get(row.name, "")))
-    first = parse_yaml(dump_scenario(rows[0].scenario), str(file), fixed_place="--bounds")
-    for name in BOUNDS:
-        if all(row.name != name for row in rows):
-            scenario = load_scenario(file, document=first, method=name)
-            variants.append(mark_bound(Variant(name, scenario, METHODS[name].summary)))
-    return variants
+    missing = [name for name in BOUNDS if all(row.name != name for row in rows)]
+    return [*variants, *(make_bound(name, rows[0].scenario, file) for name in missing)]
 
 
-def mark_bound(row: Variant) -> Variant:
-    """Mark a method as a bound if it is one; `pooled` gets the training budget of all twins."""
-    return replace(row, bound=BOUNDS.get(row.name, ""), match_budget=row.name == POOLED_VARIANT)
+def make_bound(name: str, scenario: Scenario, file: Path) -> Variant:
+    """Return the bound `local` or `pooled` of a scenario that was loaded from `file`."""
+    document = parse_yaml(dump_scenario(scenario), str(file), fixed_place=str(file))
+    bound = load_scenario(file, document=document, method=name)
+    summary = METHODS[name].summary
+    return Variant(name, bound, summary, BOUNDS[name], match_budget=name == POOLED_VARIANT)
 
 
 def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:

@@ -7,7 +7,7 @@ import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +22,9 @@ from p2pftl.compare.analysis.run_results import (
     collect_run_result,
 )
 from p2pftl.compare.analysis.table import UNEQUAL_CONDITIONS, ComparisonResults, parse_target
-from p2pftl.compare.bounds import add_bounds, apply_seed, mark_bound
+from p2pftl.compare.bounds import add_bounds, apply_seed
 from p2pftl.compare.fairness_checks import check_fairness
+from p2pftl.compare.methods import load_methods
 from p2pftl.compare.output import (
     figures,
     html_report,
@@ -41,7 +42,6 @@ from p2pftl.compare.run_matrix import (
     expand_grid,
     list_source_cells,
     load_first_point,
-    load_methods,
     load_variants,
     select_variants,
 )
@@ -59,6 +59,7 @@ from p2pftl.results.formatting import format_count, format_difference, format_me
 from p2pftl.runner.run_folder import check_outside_scenario
 from p2pftl.runner.signals import InterruptHandler
 from p2pftl.scenario.methods import METHODS
+from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.schema import TuningSection
 from p2pftl.terminal_text import print_text
 
@@ -135,6 +136,9 @@ def run_comparison(options: ComparisonOptions) -> int:
     """
     scenario = load_first_point(options.file, options.settings, options.axes)
     tuning = scenario.tune
+    if tuning and options.methods and read_document(options.file).value.get("variants"):
+        # These belong to the variants of the file; a method of the same name would be favoured.
+        tuning = replace(tuning, variants={})
     rows = _load_rows(options, tuning)
     metric, target = parse_target(options.target, rows[0].scenario.measured)
     baseline = _choose_baseline(rows, options.baseline)
@@ -196,7 +200,7 @@ def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list
     if options.axes:
         rows = expand_grid(options.file, options.settings, options.axes)
     elif options.methods is not None:
-        rows = list(map(mark_bound, load_methods(options.file, options.settings, options.methods)))
+        rows = load_methods(options.file, options.settings, options.methods)
     else:
         rows = load_variants(options.file, options.settings)
         names = [*(row.name for row in rows), *METHODS]

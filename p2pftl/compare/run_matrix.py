@@ -9,9 +9,9 @@ import hashlib
 import json
 import math
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
 from typing import Any, Literal
 
@@ -32,7 +32,6 @@ from p2pftl.scenario.load import (
 from p2pftl.scenario.methods import (
     METHODS,
     describe_method,
-    find_method,
     identify_method,
 )
 from p2pftl.scenario.parsing.overrides import apply_overrides, set_value
@@ -56,7 +55,7 @@ class Variant:
         match_budget: whether its training steps are set for each seed, so that it sees as many
             images as all twins together
         grid_point: in a sweep, name and value of each axis
-        caveats: conditions of the scenario that its method had to change
+        caveats: settings in which its method differs from the first one, in words
     """
 
     name: str
@@ -182,26 +181,19 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
     return variants
 
 
-def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Variant]:
-    """Return one variant for each method that `names` lists, separated by commas.
+def load_point(file: Path, settings: Sequence[str], method: str | None = None) -> Scenario:
+    """Return the scenario of one row of a comparison, without the variants of the file.
 
-    Raises:
-        ScenarioError: E126 if a method is unknown
-        P2pftlError: if the scenario is invalid with one of the methods
+    Args:
+        settings: changes as KEY=VALUE; with `method`, only those that leave it intact apply
+        method: method that replaces that of the file
     """
-    chosen = list(dict.fromkeys(part.strip() for part in names.split(",")))
-    for name in chosen:
-        find_method(name, "--methods")
-    changes = Document({name: {"method": name} for name in chosen}, {(): "--methods"}, {})
-    document = set_value(read_document(file), ("variants",), changes, "--methods")
     settings = [text for text in settings if not text.startswith("variants")]
-    original, switched = load_with_variants(file, settings, document=document)
-    variants = []
-    for name in chosen:
-        scenario = _prepare_cell_scenario(switched[name], file, settings)
-        caveats = tuple(_list_changed_conditions(original, scenario))
-        variants.append(Variant(name, scenario, _describe(scenario), caveats=caveats))
-    return variants
+    variants = {} if method is None else {method: {"method": method}}
+    place = f"method {method}"
+    document = set_value(read_document(file), ("variants",), Document(variants, {}, {}), place)
+    scenario, switched = load_with_variants(file, settings, document=document)
+    return _prepare_cell_scenario(scenario if method is None else switched[method], file, settings)
 
 
 def _describe(scenario: Scenario) -> str:
@@ -218,23 +210,6 @@ def _name_after_method(scenario: Scenario) -> str:
     while name in scenario.variants:
         name += "-default"
     return name
-
-
-def _list_changed_conditions(original: Scenario, switched: Scenario) -> Iterator[str]:
-    """Yield what a method changed that would also change the results of any other method."""
-    # FedProx trains the same layers as `full`
-    before, after = (
-        get_policy_name(scenario.transfer).replace("fedprox", "full")
-        for scenario in (original, switched)
-    )
-    if before != after:
-        yield f"has transfer {get_policy_name(switched.transfer)} instead of {before}"
-    for key in ("optimizer", "reset_optimizer"):
-        old, new = (_summarize_value(getattr(each.training, key)) for each in (original, switched))
-        if old != new:
-            yield f"has training.{key} {new} instead of {old}"
-    if original.secure_aggregation and switched.cloud:
-        yield "has no secure aggregation"
 
 
 def select_variants(variants: Sequence[Variant], names: str) -> list[Variant]:
@@ -279,10 +254,11 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
     variants = []
     for point in product(*parsed_axes):
         changes = _format_grid_settings(point)
-        scenario = load_scenario(file, ["variants={}", *settings, *changes])
-        scenario = _prepare_cell_scenario(scenario, file, settings)
+        method = dict(chain(*point)).get("method")
+        scenario = load_point(file, [*settings, *_drop_method(changes)], method)
         name = _check_variant_name(_name_grid_point(point))
-        scenario = replace(scenario, name=f"{scenario.name}-{name}"[:MAX_NAME_LENGTH])
+        stem = scenario.name.removesuffix(f"-{method}")
+        scenario = replace(scenario, name=f"{stem}-{name}"[:MAX_NAME_LENGTH])
         grid_point = tuple(
             (
                 " and ".join(key for key, _ in step),
@@ -312,7 +288,13 @@ def load_first_point(file: Path, settings: Sequence[str], axes: Sequence[str]) -
         P2pftlError: if the scenario is invalid
     """
     first_point = next(product(*map(_parse_grid_axis, axes)))
-    return load_scenario(file, ["variants={}", *settings, *_format_grid_settings(first_point)])
+    changes = _drop_method(_format_grid_settings(first_point))
+    return load_scenario(file, ["variants={}", *settings, *changes])
+
+
+def _drop_method(changes: Sequence[str]) -> list[str]:
+    """Leave out a grid's `method`, which replaces that of the file instead of setting the key."""
+    return [text for text in changes if not text.startswith("method=")]
 
 
 def choose_seeds(

@@ -177,7 +177,12 @@ def switch_method(document: Document, name: Any, place: str) -> Document:
     if identify_method(document.value) != name:
         for path in list(_list_replaced_keys(document.value, method)):
             document = remove_value(document, path)
-    return _set_preset(document, ("method",), name, place)
+    document = _set_preset(document, ("method",), name, place)
+    # such as `transfer: fedprox` of a gossip scenario, which would turn FedAvg into FedProx
+    other = METHODS[identify_method(expand_method(document).value)]
+    for key in (key for key in POLICY_KEYS if key in other.keys and key not in method.keys):
+        document = remove_value(document, (key,))
+    return document
 
 
 def apply_within_method(document: Document, overrides: Sequence[str]) -> Document:
@@ -211,6 +216,39 @@ def describe_method(values: Mapping[str, Any]) -> str:
     return f"{name} ({', '.join(_format_key(values, key) for key in keys)})"
 
 
+def list_unequal_settings(values: Mapping[str, Any], other: Mapping[str, Any]) -> tuple[str, ...]:
+    """Describe settings in which two scenarios differ, apart from what makes up their methods.
+
+    Args:
+        values: plain values of a scenario with all defaults, as from `dump_method`
+        other: the same of the scenario that it is compared with
+    """
+    own, others = _get_shared_settings(values), _get_shared_settings(other)
+    return tuple(
+        f"has {key} {value} instead of {others[key]}"
+        for key, value in own.items()
+        if others.get(key, value) != value
+    )
+
+
+def _get_shared_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+    name = identify_method(values)
+    method = METHODS.get(name, METHODS["fedavg"])
+    settings = {
+        "transfer": "full" if name == "fedprox" else _get_name(values["transfer"]),  # same layers
+        "training.optimizer": values["training"]["optimizer"],
+        "training.reset_optimizer": values["training"]["reset_optimizer"],
+    }
+    if values["cloud"] and not method.gossips:
+        settings["cloud.every"] = values["cloud"]["every"]
+    if values["cloud"] or method.gossips:
+        settings["secure_aggregation"] = "on" if values["secure_aggregation"] else "off"
+        for key in ("aggregator", "gate"):
+            if key not in method.keys:
+                settings[key] = _get_name(values[key]) or "none"
+    return settings
+
+
 def describe_overridden_method(values: Mapping[str, Any]) -> str:
     """Return a warning if explicit keys turn `method` into another method, else ""."""
     name, actual = values.get("method"), identify_method(values)
@@ -220,8 +258,8 @@ def describe_overridden_method(values: Mapping[str, Any]) -> str:
     keys = [key for key in DEFINING_KEYS if presets[0].get(key) != presets[1].get(key)]
     given = ", ".join(_format_key(values, key) for key in keys or ["cloud"])
     return (
-        f"method: {name} is overridden by {given}, so this is {actual}; remove such keys, or"
-        " replace those of the file with the option --method"
+        f"method: {name} is overridden by {given}, so this is {actual}; leave such keys out"
+        " (the option --method drops those of the file)"
     )
 
 
@@ -249,7 +287,10 @@ def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyP
     yield from (("training", key) for key in new.keys.get("training", ()))
     cloud = values.get("cloud")
     if new.keys["cloud"] is not None and isinstance(cloud, dict):
-        yield from (("cloud", key) for key in cloud if key not in _CLOUD_LINK_KEYS)
+        # A hybrid uploads seldom because it also gossips; SCAFFOLD and Fed3R need every round.
+        keeps_period = not (old.gossips or new.gossips or "knowledge" in new.keys)
+        kept = (*_CLOUD_LINK_KEYS, "every") if keeps_period else _CLOUD_LINK_KEYS
+        yield from (("cloud", key) for key in cloud if key not in kept)
     else:
         yield ("cloud",)
 

@@ -49,8 +49,8 @@ def dump_sections(scenario: Scenario, keys: Sequence[str]) -> dict[str, Any]:
 
 
 def dump_method(scenario: Scenario) -> dict[str, Any]:
-    """Return `method` and the keys that make up a method, as plain values."""
-    return dump_sections(scenario, ("method", *DEFINING_KEYS))
+    """Return `method` and the keys that a method may set or drop, as plain values."""
+    return dump_sections(scenario, ("method", *DEFINING_KEYS, "training", "secure_aggregation"))
 
 
 def dump_yaml(plain: Mapping[str, Any]) -> str:

@@ -9,8 +9,10 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+import p2pftl
 from p2pftl.cli.main import app
-from p2pftl.compare.run_matrix import load_methods, load_variants
+from p2pftl.compare.methods import load_methods
+from p2pftl.compare.run_matrix import expand_grid, load_variants
 from p2pftl.errors import P2pftlError
 from p2pftl.registry import get_policy_name
 from p2pftl.scenario.load import load_scenario
@@ -148,7 +150,61 @@ def test_a_method_that_changes_shared_conditions_is_marked(tmp_path: Path) -> No
     file = write(tmp_path, transfer="head", training={"optimizer": "adam"})
     rows = load_methods(file, (), "fedavg,fedprox,scaffold")
     assert [len(row.caveats) for row in rows] == [0, 1, 1]
-    assert not load_methods(write(tmp_path), (), "fedprox")[0].caveats
+    assert not load_methods(write(tmp_path), (), "gossip,fedprox")[1].caveats
+
+
+@pytest.mark.parametrize(
+    ("keys", "caveat"),
+    [
+        ({"aggregator": {"use": "median", "attackers": 1}}, "aggregator"),
+        ({"secure_aggregation": {}}, "secure_aggregation"),
+        ({"transfer": "fedprox"}, "transfer"),
+    ],
+)
+def test_what_only_gossip_keeps_is_marked_at_fedavg(
+    tmp_path: Path, keys: dict[str, Any], caveat: str
+) -> None:
+    file = write(tmp_path, **keys)
+    _, fedavg, local = load_methods(file, (), "gossip,fedavg,local")
+    assert identify_method(dump_method(fedavg.scenario)) == "fedavg"
+    assert [text.split()[1] for text in fedavg.caveats] == [caveat]
+    assert not local.caveats
+    printed = CliRunner().invoke(app, ["validate", str(file), "--method", "fedavg"]).output
+    assert f"note fedavg has {caveat}" in printed
+
+
+def test_server_methods_share_the_period_or_are_marked(tmp_path: Path) -> None:
+    file = write(tmp_path, method="fedavg", cloud={"every": 3})
+    rows = load_methods(file, (), "fedavg,fedavgm,scaffold")
+    assert [(row.scenario.cloud.every, len(row.caveats)) for row in rows] == [
+        (3, 0),
+        (3, 0),
+        (1, 1),
+    ]
+
+
+def test_the_bounds_follow_the_compared_method_not_that_of_the_file(tmp_path: Path) -> None:
+    rows = load_methods(write(tmp_path, method="fed3r"), (), "local,gossip,pooled")
+    assert [(row.bound, row.scenario.knowledge) for row in rows] == [
+        ("lower", None),
+        ("", None),
+        ("upper", None),
+    ]
+
+
+def test_a_grid_over_methods_runs_these_methods(tmp_path: Path) -> None:
+    file = write(tmp_path, partners="all", cloud={"use": "fedavg", "every": 3})
+    rows = expand_grid(file, (), ["method=gossip,fedavg,local", "rounds=2,3"])
+    assert [(identify_method(dump_method(row.scenario)), row.scenario.rounds) for row in rows] == [
+        (method, rounds) for method in ("gossip", "fedavg", "local") for rounds in (2, 3)
+    ]
+
+
+def test_the_python_api_replaces_the_method(tmp_path: Path, synthetic_cache: Path) -> None:
+    data = {"use": "synthetic_ct", "patients": 12, "slices": 1, "cache": str(synthetic_cache)}
+    file = write(tmp_path, partners="all", topology={"use": "ring", "twins": 2}, data=data)
+    run = p2pftl.run(file, method="local", out=tmp_path / "run", rounds=1, training={"steps": 1})
+    assert run.summary["bytes_sent"] == 0
 
 
 @pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*.yaml")), ids=lambda file: file.stem)
