@@ -92,11 +92,11 @@ def recognise_data(folder: Path) -> RecognisedData:
         return _describe_masks(root, "in nnU-Net's layout")
     kinds, has_dicom_masks = _sort_by_format(files)
     pictures, slices, niftis = kinds[_PICTURE], kinds[_DICOM], kinds[f"{NIFTI} file"]
-    tables = _list_tables(root, files)
+    tables = _list_tables(files)
     if slices or niftis:
         for table in tables:
             if table.parent == root and {"image", "mask"} <= set(_read_columns(table)):
-                return _describe_masks(root, f"named in {table.name}", table)
+                return _describe_masks(root, "named in a table", table)
     if niftis and _has_masks_by_patient(base := _skip_wrappers(root, [*niftis, *slices])):
         return _describe_masks(base, "in a folder per patient")
     kind = _choose_format(kinds, str(folder))
@@ -207,11 +207,10 @@ def _skip_wrappers(root: Path, files: Sequence[Path]) -> Path:
 # ------------------------------------------------------------------------------------------ labels
 
 
-def _list_tables(root: Path, files: Sequence[Path]) -> list[Path]:
-    """Return the tables in `root`, the least deep first, and then those beside it."""
-    inside = [file for file in files if file.suffix.lower() in (".csv", ".tsv")]
-    beside = sorted(Path(os.path.normpath(root / "..")).glob("*.[ct]sv"))
-    return [*sorted(inside, key=lambda file: len(file.parts))[:MAX_TABLES], *beside[:MAX_TABLES]]
+def _list_tables(files: Sequence[Path]) -> list[Path]:
+    """Return the tables among `files`, the least deep first."""
+    tables = [file for file in files if file.suffix.lower() in (".csv", ".tsv")]
+    return sorted(tables, key=lambda file: len(file.parts))[:MAX_TABLES]
 
 
 def _read_columns(table: Path) -> tuple[str, ...]:
@@ -230,10 +229,11 @@ def _find_label_table(
     """Return `data` with the first table that labels these images.
 
     Raises:
-        DataError: E333 or E334 for a fault in a table `file,label` inside the folder
+        DataError: E333 or E334 for a fault in a table `file,label`
     """
-    folders = {folder for parent in {file.parent for file in images} for folder in parent.parents}
-    places = {*images, *(file.parent for file in images), *folders}
+    parents = {file.parent for file in images}
+    places = parents.union(*(parent.parents for parent in parents))
+    files = [entry.file.path for entry in headers] or images
     for table in tables:
         if table.parent in places and not data.path.is_relative_to(table.parent):
             continue  # it is that of a part of the images
@@ -242,24 +242,28 @@ def _find_label_table(
             try:
                 manifest = read_manifest(str(table), str(base), allow_ids=bool(headers))
             except DataError:
-                if "file" in columns and table.is_relative_to(root):
+                if "file" in columns:
                     raise
                 break
             rows = manifest.rows
+            listed = {row.id or row.file for row in rows}
             if manifest.id_field:
-                ids = {getattr(entry.header, manifest.id_field) for entry in headers}
-                if not any(row.id in ids for row in rows):
-                    break
-            elif not any(row.file in places and row.file.is_relative_to(root) for row in rows):
+                covered = sum(getattr(e.header, manifest.id_field) in listed for e in headers)
+            else:
+                covered = sum(not listed.isdisjoint((file, *file.parents)) for file in files)
+            if not covered:
                 continue
             if data.use == "images" and _repeats_folders(manifest, data.path, len(images)):
                 return None
             keys = {"manifest": table, **data.keys, **_choose_volume_window(data.use, images)}
             named = len({row.patient for row in rows} - {""})
             classes = len({row.label for row in rows})
-            found = f"{data.found} of {classes} classes, labelled in {table.name}"
+            found = f"{data.found} of {classes} classes, labelled in a table (data.manifest)"
+            if covered < len(files):
+                found += f" that covers only {covered:,} of {len(files):,}"
+                found += " sampled slices" if headers else ""
             patients = named or (data.patients if headers else len(rows))
-            data = replace(data, has_patients=bool(named) or len(rows) < len(images))
+            data = replace(data, has_patients=bool(named) or len(rows) < covered)
             return replace(data, found=found, path=base, patients=patients, keys=keys)
     return None
 

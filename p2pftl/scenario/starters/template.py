@@ -129,7 +129,8 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
 
 def _find_todo(data: RecognisedData, table: Path) -> str:
     if data.columns:
-        return f"write {table} with the columns {data.columns} {_TABLE_HINTS[data.columns]}"
+        task = f"check that {table} is for these data," if table.exists() else f"write {table}"
+        return f"{task} with the columns {data.columns} {_TABLE_HINTS[data.columns]}"
     if data.keys.get("structures") == {}:
         return 'name the structures in data.structures, such as {liver: "(?i)liver"}'
     if data.patients < MIN_PATIENTS:

@@ -92,14 +92,34 @@ def test_pictures_may_be_zipped_and_have_16_bits():
     assert source.window is not None
 
 
-@pytest.mark.parametrize("table", [DATA / "truth.csv", Path("truth.csv")])
-def test_a_table_in_or_beside_the_folder_gives_labels_and_patients(table):
+def test_a_table_in_the_folder_gives_labels_and_patients():
     write_pictures("{}-{}.png")
     lines = [f"{name}-{k}.png,{name},{name}{k // 2}" for name in CLASSES for k in range(8)]
-    table.write_text("\n".join(["file,label,patient", *lines]))
-    Path("other.csv").write_text("file,label\nelsewhere.png,a")
+    (DATA / "truth.csv").write_text("\n".join(["file,label,patient", *lines]))
+    (DATA / "other.csv").write_text("file,label\nelsewhere.png,a")
     _, catalogue, _ = plan_starter()
     assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
+
+
+def test_tables_beside_the_folder_are_not_adopted():
+    write_pictures("train/{}/{}.png")
+    write_pictures("test/{}/{}.png")
+    write_starter("mine", data=DATA)
+    Path("old.csv").write_text("file,label\ntrain/clear/0.png,a\ntrain/spot/0.png,b")
+    write_pictures("val/{}/{}.png")
+    for name in ("other", "mine"):
+        table = write_starter(name, data=DATA, force=True).table
+        assert len(table.read_text().splitlines()) == 1 + 48
+
+
+def test_a_table_that_covers_a_part_says_how_many():
+    write_pictures("{}/{}.png")
+    lines = [f"{name}/{k}.png,{name}" for name in CLASSES for k in range(5)]
+    (DATA / f"{SECRET}.csv").write_text("\n".join(["file,label", *lines]))
+    starter = write_starter("mine", data=DATA)
+    assert "only 10 of 16" in starter.found
+    assert SECRET not in starter.found
+    assert starter.note  # fewer lines than pictures do not make patients
 
 
 def test_the_starter_learns_on_pictures():
@@ -131,7 +151,9 @@ def test_a_bare_pacs_export_says_which_table_to_add():
     lines = [f"{name}-{number},{name}" for name in CLASSES for number in range(4)]
     Path("mine-labels.csv").write_text("\n".join(["PatientID,label", *lines]))
     compile_plan(load_scenario(Path("mine.yaml")))
-    assert count_patients(plan_starter()[1]) == 8  # now the table is found
+    assert "check that mine-labels.csv" in write_starter("mine", data=DATA, force=True).todo
+    shutil.move("mine-labels.csv", DATA)
+    assert count_patients(plan_starter()[1]) == 8
 
 
 @pytest.mark.parametrize(
