@@ -44,12 +44,14 @@ SAMPLED_FILES = 200  # DICOM headers that are read
 SAMPLED_CASES = 8  # cases whose masks are read
 MAX_TABLES = 20
 MAX_CLASSES = 20  # more folders are taken for patients
+FEW_CLASSES, LARGE_CLASS = 4, 500  # more folders than 4 can be patients, unless most are large
 MIN_PATIENT_FOLDERS = 4  # fewer folders in a class are taken for subclasses
 STRAY_SHARE = 0.1  # of the main format; up to this, pictures are previews or icons
 STRAY_FILES = 2  # of DICOM or NIfTI, beside another main format
 _PICTURE, _DICOM = "picture", "DICOM file"
-_SPLITS = re.compile(r"(?i)train(ing)?|test|val(id(ation)?)?")
-_MASK_WORD = re.compile(r"(masks?|seg(s|mentations?)?|labels?|gt)(tr|ts)?")
+_SPLIT_WORD = re.compile(r"(train|test|val)(ing|id|idation)?(set|data)?")
+_SITE_WORD = re.compile(r"(site|scanner|hospital|clinic|centre|center)")
+_MASK_WORD = re.compile(r"(masks?|seg(s|mentations?)?|labels?|annotations?|gt)(tr|ts)?")
 _IMAGE_WORD = re.compile(r"(cts?|imgs?|images?|imaging|scans?|volumes?)(tr|ts)?|nii|gz")
 _OUTLINE = re.compile(r"(?i)body|external|skin|couch.*")  # would cover the organs inside
 
@@ -287,24 +289,31 @@ def _choose_volume_window(use: str, images: Sequence[Path]) -> dict[str, object]
 def _find_class_folders(
     data: RecognisedData, images: Sequence[Path], headers: Sequence[ListedSlice]
 ) -> RecognisedData | None:
-    """Return `data` with the labels of CLASS/, SPLIT/CLASS/ or SCANNER/CLASS/ folders."""
+    """Return `data` with the labels of CLASS/, SPLIT/CLASS/ or SITE/CLASS/; None if in doubt."""
     paths = [parts for file in images if len(parts := file.parts[len(data.path.parts) :]) > 1]
-    below: dict[str, set[str]] = defaultdict(set)
-    for parts in paths:
-        below[parts[0]].update(parts[1:-1][:1])
-    first: set[str] = next(iter(below.values()), set())
-    has_splits = all(map(_SPLITS.fullmatch, below))
-    has_scanners = (
-        data.use == "images"
-        and not has_splits
-        and len(first) > 1
-        and all(names == first for names in below.values())
-        and not all(re.search(r"\d", name) for name in first)  # such are numbered patients
-    )
+    splits = {top: _find_word(top, _SPLIT_WORD) for top in {parts[0] for parts in paths}}
+    has_splits = all(splits.values())
+    has_scanners = not has_splits and all(_find_word(top, _SITE_WORD) for top in splits)
     level = int(has_splits or has_scanners)
     paths = [parts for parts in paths if len(parts) > level + 1]
     sizes = Counter(parts[level] for parts in paths)
-    if not 2 <= len(sizes) <= MAX_CLASSES or any(_MASK_WORD.fullmatch(n.lower()) for n in sizes):
+    if not 2 <= len(sizes) <= MAX_CLASSES or any(
+        _find_word(name, word) for name in sizes for word in (_SPLIT_WORD, _SITE_WORD, _MASK_WORD)
+    ):
+        return None
+    # a few names that recur below can be the classes, or the files that every patient has
+    inner = _count_parents(
+        paths if data.use == "labelled_volumes" else [p[:-1] for p in paths], level + 1
+    )
+    if len(inner) <= MAX_CLASSES and max(inner.values(), default=0) > 1:
+        return None
+    spread = set(_count_parents(paths, 1).values())  # in how many splits or sites a class is
+    if has_scanners and (data.use != "images" or spread != {len(splits)}):
+        return None
+    if has_splits and spread == {1} and len({parts[0] for parts in paths}) > 1:
+        return None
+    is_small = len(sizes) > FEW_CLASSES and np.median(list(sizes.values())) < LARGE_CLASS
+    if is_small and not headers and not (has_splits and 1 not in spread):
         return None
     if headers:  # a folder with one patient is that patient's, not a class
         by_class = defaultdict(list)
@@ -313,11 +322,11 @@ def _find_class_folders(
         sizes = Counter({name: _count_patients(by_class[(name,)]) for name in sizes})
     if min(sizes.values()) < 2:
         return None
-    data = replace(data, found=f"{data.found} in {len(sizes)} class folders")
+    data = replace(data, found=f"{data.found} in {len(sizes)} class folders (level {level + 1})")
     if has_scanners:
         keys = {"folders": "scanner/class", **data.keys, "split": "scanner"}
-        found = f"{data.found} of {len(below)} scanners"
-        return replace(data, found=found, keys=keys, sites=len(below))
+        found = f"{data.found} of {len(splits)} sites (level 1)"
+        return replace(data, found=found, keys=keys, sites=len(splits))
     depth = None  # of the paths that the table names; None for files
     if headers:
         depth = level + 1
@@ -332,10 +341,23 @@ def _find_class_folders(
             return data
     table = [
         {"file": "/".join(parts), "label": _name_class(parts[level])}
-        | ({"split": parts[0]} if has_splits else {})
+        | ({"split": splits[parts[0]]} if has_splits else {})
         for parts in dict.fromkeys(parts[:depth] for parts in paths)
     ]
     return replace(data, table=table, keys=_choose_volume_window(data.use, images) | {**data.keys})
+
+
+def _find_word(name: str, pattern: re.Pattern[str]) -> str:
+    """Return group 1 of the first word in `name` that matches, "" without one."""
+    words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)
+    matches = filter(None, (pattern.fullmatch(word.lower()) for word in words))
+    return next((match[1] for match in matches), "")
+
+
+def _count_parents(paths: Sequence[Sequence[str]], level: int) -> Counter[str]:
+    """Return name at `level` -> number of different folder names directly above it."""
+    pairs = {(parts[level - 1], parts[level].lower()) for parts in paths if len(parts) > level}
+    return Counter(name for _, name in pairs)
 
 
 def _name_class(folder: str) -> str:

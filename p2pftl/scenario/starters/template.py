@@ -61,6 +61,10 @@ evaluate: {every: 10}   # rounds between tests, which take long on volumes""",
 model: {backbone: compact, weights: null}    # a small 3-D network
 training: {optimizer: adam, lr: 0.001, batch: 4, epochs: 1}    # per round""",
 }
+_FOLDERS_HINT = (
+    "; or, if the folders in data.path are classes, delete data.manifest; if they are sites with"
+    " class folders, also set data.folders: scanner/class, data.split: scanner and a twin for each"
+)
 _TABLE_HINTS = {
     "PatientID,label": "(or file,label, where file may be a folder)",
     "file,label": "(file is relative to data.path)",
@@ -130,7 +134,8 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
 def _find_todo(data: RecognisedData, table: Path) -> str:
     if data.columns:
         task = f"check that {table} is for these data," if table.exists() else f"write {table}"
-        return f"{task} with the columns {data.columns} {_TABLE_HINTS[data.columns]}"
+        hint = _TABLE_HINTS[data.columns] + (_FOLDERS_HINT if data.use == "images" else "")
+        return f"{task} with the columns {data.columns} {hint}"
     if data.keys.get("structures") == {}:
         return 'name the structures in data.structures, such as {liver: "(?i)liver"}'
     if data.patients < MIN_PATIENTS:

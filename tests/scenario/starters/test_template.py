@@ -73,9 +73,12 @@ def count_patients(catalogue):
     [
         (["{}/{}.png"], 3, 6, 2),
         (["wrapper/{}/{}.png"], 20, 40, 4),
-        ([f"{{}}/{SECRET} {{}}/{k}.png" for k in (1, 2)], 6, 12, 2),
+        ([f"{{0}}/{SECRET} {{0}}{{1}}/{k}.png" for k in (1, 2)], 6, 12, 2),
         (["train/{}/{}.png", "test/{}/{}.png"], 6, 24, 3),
-        ([f"{site}/{{}}/{{}}.png" for site in ("east", "north", "west")], 4, 24, 3),
+        (["{}/{}/1.png"], 21, 42, 4),
+        (["Training/{}/{}.png", "Testing/{}/{}.png"], 6, 24, 3),
+        (["train_set/{}/{}.png", "test_set/{}/{}.png"], 6, 24, 3),
+        ([f"{site}/{{}}/{{}}.png" for site in ("siteA", "Site 2", "west_clinic")], 4, 24, 3),
     ],
 )
 def test_pictures_are_labelled_by_their_folders(patterns, count, patients, twins):
@@ -122,6 +125,65 @@ def test_a_table_that_covers_a_part_says_how_many():
     assert starter.note  # fewer lines than pictures do not make patients
 
 
+def write_folders(folders):
+    for folder in folders.split():
+        write_pictures(folder + "/{}{}.png", 3)
+
+
+def test_the_levels_of_sites_and_classes_are_told():
+    write_folders("siteA/0 siteA/1 siteB/0 siteB/1")
+    found = write_starter("mine", data=DATA).found
+    assert "2 class folders (level 2) of 2 sites (level 1)" in found
+    assert plan_starter()[1].classes == ("0", "1")
+
+
+@pytest.mark.parametrize(
+    "folders",
+    [
+        "ill/axial ill/coronal well/axial well/coronal",
+        "east/0 east/1 west/0 west/1",
+        "east/ill east/well north/ill north/well west/ill",
+        "site1/ill site1/well site2/ill site2/well site3/ill",
+        "train/ill train/well test/ill test/well extra/ill",
+        "train/Smith train/Jones test/Miller",
+        "siteA siteB",
+        "images annotations",
+        "ct_scans lung_masks",
+        "Smith Jones Miller Brown Davis",
+    ],
+)
+def test_ambiguous_folders_are_not_taken_for_classes(folders):
+    write_folders(folders)
+    starter = write_starter("mine", data=DATA)
+    assert "without labels" in starter.found
+    assert all(word in starter.todo for word in ("mine-labels.csv", "delete data.manifest"))
+
+
+@pytest.mark.parametrize(
+    ("folders", "keys", "classes"),
+    [
+        ("a b c d e", "split: iid", 5),
+        ("east/a east/b west/a west/b", "split: scanner\n  folders: scanner/class", 2),
+    ],
+)
+def test_ambiguous_folders_can_be_confirmed_as_the_to_do_says(folders, keys, classes):
+    write_folders(folders)
+    path = write_starter("mine", data=DATA).path
+    text = path.read_text().replace("manifest:", "#").replace("split: iid", keys)
+    path.write_text(text.replace("twins: 3", "twins: 2"))
+    scenario = load_scenario(path)
+    compile_plan(scenario)
+    assert len(scenario.data.source.list_samples({}, 0).classes) == classes
+
+
+@pytest.mark.parametrize("count", [3, 8])
+def test_folders_with_the_same_volume_names_are_patients(count):
+    write_volumes(SECRET + "{}/t1.nii.gz", SECRET + "{}/liver.nii.gz", count)
+    starter = write_starter("mine", data=DATA)
+    assert "without labels" in starter.found
+    assert starter.table is None
+
+
 def test_the_starter_learns_on_pictures():
     write_pictures("{}/{}.png")
     write_starter("mine", data=DATA)
@@ -133,7 +195,7 @@ def test_the_starter_learns_on_pictures():
 
 
 def test_dicom_without_suffix_is_labelled_by_class_folders():
-    write_dicom(f"{{}}/{SECRET}{{}}/study", suffix="")
+    write_dicom(f"{{0}}/{SECRET}{{0}}{{1}}/study", suffix="")
     source, catalogue, _ = plan_starter()
     assert type(source).__name__ == "Dicom"
     assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
