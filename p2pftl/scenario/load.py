@@ -38,7 +38,7 @@ __all__ = ["load_kernels", "load_scenario", "load_source_task"]
 
 MAX_VARIANTS = 1000
 MAX_NAME_LENGTH = 64
-_SECRET = re.compile(r"\$\{\w+\}|^\$\w+$")
+VARIABLE_PATTERN = re.compile(r"\$\{\w+\}|^\$\w+$")
 
 
 def load_scenario(
@@ -231,7 +231,7 @@ def _check_scenario(
 
 def _check_no_variables(document: Document) -> None:
     for path, text in iterate_texts(document.value):
-        if _SECRET.search(text):
+        if VARIABLE_PATTERN.search(text):
             raise make_scenario_error(
                 codes.ENVIRONMENT_VARIABLE,
                 path,

@@ -16,6 +16,7 @@ from p2pftl.atomic_write import write_atomically
 from p2pftl.data.archives import is_folder
 from p2pftl.data.recognition import RecognisedData, recognise_data
 from p2pftl.errors import DataError, UsageError
+from p2pftl.scenario.load import VARIABLE_PATTERN
 from p2pftl.scenario.schema import NAME_PATTERN
 from p2pftl.terminal_text import format_count
 
@@ -100,7 +101,7 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
 
     Raises:
         UsageError: E601 if a file exists already or cannot be written, E613 if its name is not
-            allowed for a scenario
+            allowed for a scenario, or the path of the data looks like an environment variable
         DataError: E301 if `data` is missing, empty or of mixed formats; E3xx of the readers
     """
     path = Path(target if target.endswith((".yaml", ".yml")) else f"{target}.yaml")
@@ -121,10 +122,11 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
         raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(data), fix=fix)
     found = recognise_data(data)
     table = path.with_name(f"{path.stem}-{'cases' if found.use == 'volumes' else 'labels'}.csv")
+    text = _render_scenario(path, found, table)
     if found.table:
         _check_is_free(table, force)
         _write_text(table, _render_table(found), mode=0o600)  # its paths can name patients
-    _write_text(path, _render_scenario(path, found, table))
+    _write_text(path, text)
     note = _PATIENTS_NOTE if found.use == "images" and not found.has_patients else ""
     return Starter(
         path, found.found, table if found.table else None, _find_todo(found, table), note
@@ -154,6 +156,12 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path) -> str:
         if isinstance(value, Path) and not value.is_absolute():  # relative to the scenario
             place = value.parent.resolve() / value.name
             value = Path(os.path.relpath(place, path.parent.resolve()))
+        if isinstance(value, Path) and VARIABLE_PATTERN.search(str(value)):
+            problem = (
+                "a name in the path looks like an environment variable, which scenarios refuse"
+            )
+            fix = "rename the folder or table so that it has no $"
+            raise UsageError(codes.INVALID_OPTIONS, problem, where="--data", fix=fix)
         entries = value if isinstance(value, dict) else {}
         text = "" if entries else value if isinstance(value, str) else _quote(value)
         line, comment = f"  {key}: {text}", _COMMENTS.get(key)

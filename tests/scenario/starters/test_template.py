@@ -184,6 +184,17 @@ def test_folders_with_the_same_volume_names_are_patients(count):
     assert starter.table is None
 
 
+@pytest.mark.parametrize("name", ["$HOME", "${X}y"])
+def test_a_path_like_an_environment_variable_is_refused_before_writing(name):
+    write_pictures("train/{}/{}.png")
+    write_pictures("test/{}/{}.png")
+    DATA.rename(name)
+    result = CliRunner().invoke(app, ["new", "mine", "--data", name])
+    assert result.exit_code == 2
+    assert "E613" in result.output
+    assert not list(Path().glob("mine*"))
+
+
 def test_the_starter_learns_on_pictures():
     write_pictures("{}/{}.png")
     write_starter("mine", data=DATA)
