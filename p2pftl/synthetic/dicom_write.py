@@ -224,7 +224,7 @@ def _set_identity(
     data.DeviceSerialNumber = f"SYNTH-{scanner.vendor}"
     data.StationName = "SYNTH"
     data.InstitutionName = "SYNTHETIC: no real patient"
-    data.StudyDescription = "Thorax phantom, synthetic"
+    data.StudyDescription = "Thorax, synthetic CT"
     data.SeriesDescription = f"{kernel_name(scanner)} {scanner.slice_mm:g} mm"
     data.ProtocolName = "Thorax synthetic"
     data.BodyPartExamined = "CHEST"
@@ -234,7 +234,7 @@ def _set_identity(
     data.PatientSex = study.sex
     data.PatientAge = f"{study.age:03d}Y"
     data.PatientIdentityRemoved = "YES"
-    data.DeidentificationMethod = "p2pftl synthetic phantom: never was a patient"
+    data.DeidentificationMethod = "p2pftl synthetic CT: never was a patient"
     data.BurnedInAnnotation = "NO"
     data.ImageComments = "; ".join(filter(None, ("synthetic", study.remark)))
     data.StudyInstanceUID = make_uid(*study.identity, "study")

@@ -156,7 +156,8 @@ def test_pixels_come_back_as_the_same_hounsfield_units(tmp_path):
 def test_every_file_says_that_it_is_synthetic(tmp_path, maker):
     data = pydicom.dcmread(written(tmp_path, vendor=maker))
     assert "synthetic" in data.InstitutionName.lower()
-    assert "synthetic" in data.StudyDescription.lower()
+    assert "synthetic CT" in data.StudyDescription
+    assert "synthetic CT" in data.DeidentificationMethod
     assert data.PatientIdentityRemoved == "YES"
     assert "QualityControlImage" not in data
 
