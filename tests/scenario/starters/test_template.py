@@ -73,9 +73,12 @@ def count_patients(catalogue):
     [
         (["{}/{}.png"], 3, 6, 2),
         (["wrapper/{}/{}.png"], 20, 40, 4),
-        ([f"{{}}/{SECRET} {{}}/{k}.png" for k in (1, 2)], 6, 12, 2),
+        ([f"{{0}}/{SECRET} {{0}}{{1}}/{k}.png" for k in (1, 2)], 6, 12, 2),
         (["train/{}/{}.png", "test/{}/{}.png"], 6, 24, 3),
-        ([f"{site}/{{}}/{{}}.png" for site in ("east", "north", "west")], 4, 24, 3),
+        (["{}/{}/1.png"], 21, 42, 4),
+        (["Training/{}/{}.png", "Testing/{}/{}.png"], 6, 24, 3),
+        (["train_set/{}/{}.png", "test_set/{}/{}.png"], 6, 24, 3),
+        ([f"{site}/{{}}/{{}}.png" for site in ("siteA", "Site 2", "west_clinic")], 4, 24, 3),
     ],
 )
 def test_pictures_are_labelled_by_their_folders(patterns, count, patients, twins):
@@ -92,14 +95,104 @@ def test_pictures_may_be_zipped_and_have_16_bits():
     assert source.window is not None
 
 
-@pytest.mark.parametrize("table", [DATA / "truth.csv", Path("truth.csv")])
-def test_a_table_in_or_beside_the_folder_gives_labels_and_patients(table):
+def test_a_table_in_the_folder_gives_labels_and_patients():
     write_pictures("{}-{}.png")
     lines = [f"{name}-{k}.png,{name},{name}{k // 2}" for name in CLASSES for k in range(8)]
-    table.write_text("\n".join(["file,label,patient", *lines]))
-    Path("other.csv").write_text("file,label\nelsewhere.png,a")
+    (DATA / "truth.csv").write_text("\n".join(["file,label,patient", *lines]))
+    (DATA / "other.csv").write_text("file,label\nelsewhere.png,a")
     _, catalogue, _ = plan_starter()
     assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
+
+
+def test_tables_beside_the_folder_are_not_adopted():
+    write_pictures("train/{}/{}.png")
+    write_pictures("test/{}/{}.png")
+    write_starter("mine", data=DATA)
+    Path("old.csv").write_text("file,label\ntrain/clear/0.png,a\ntrain/spot/0.png,b")
+    write_pictures("val/{}/{}.png")
+    for name in ("other", "mine"):
+        table = write_starter(name, data=DATA, force=True).table
+        assert len(table.read_text().splitlines()) == 1 + 48
+
+
+def test_a_table_that_covers_a_part_says_how_many():
+    write_pictures("{}/{}.png")
+    lines = [f"{name}/{k}.png,{name}" for name in CLASSES for k in range(5)]
+    (DATA / f"{SECRET}.csv").write_text("\n".join(["file,label", *lines]))
+    starter = write_starter("mine", data=DATA)
+    assert "only 10 of 16" in starter.found
+    assert SECRET not in starter.found
+    assert starter.note  # fewer lines than pictures do not make patients
+
+
+def write_folders(folders):
+    for folder in folders.split():
+        write_pictures(folder + "/{}{}.png", 3)
+
+
+def test_the_levels_of_sites_and_classes_are_told():
+    write_folders("siteA/0 siteA/1 siteB/0 siteB/1")
+    found = write_starter("mine", data=DATA).found
+    assert "2 class folders (level 2) of 2 sites (level 1)" in found
+    assert plan_starter()[1].classes == ("0", "1")
+
+
+@pytest.mark.parametrize(
+    "folders",
+    [
+        "ill/axial ill/coronal well/axial well/coronal",
+        "east/0 east/1 west/0 west/1",
+        "east/ill east/well north/ill north/well west/ill",
+        "site1/ill site1/well site2/ill site2/well site3/ill",
+        "train/ill train/well test/ill test/well extra/ill",
+        "train/Smith train/Jones test/Miller",
+        "siteA siteB",
+        "images annotations",
+        "ct_scans lung_masks",
+        "Smith Jones Miller Brown Davis",
+    ],
+)
+def test_ambiguous_folders_are_not_taken_for_classes(folders):
+    write_folders(folders)
+    starter = write_starter("mine", data=DATA)
+    assert "without labels" in starter.found
+    assert all(word in starter.todo for word in ("mine-labels.csv", "delete data.manifest"))
+
+
+@pytest.mark.parametrize(
+    ("folders", "keys", "classes"),
+    [
+        ("a b c d e", "split: iid", 5),
+        ("east/a east/b west/a west/b", "split: scanner\n  folders: scanner/class", 2),
+    ],
+)
+def test_ambiguous_folders_can_be_confirmed_as_the_to_do_says(folders, keys, classes):
+    write_folders(folders)
+    path = write_starter("mine", data=DATA).path
+    text = path.read_text().replace("manifest:", "#").replace("split: iid", keys)
+    path.write_text(text.replace("twins: 3", "twins: 2"))
+    scenario = load_scenario(path)
+    compile_plan(scenario)
+    assert len(scenario.data.source.list_samples({}, 0).classes) == classes
+
+
+@pytest.mark.parametrize("count", [3, 8])
+def test_folders_with_the_same_volume_names_are_patients(count):
+    write_volumes(SECRET + "{}/t1.nii.gz", SECRET + "{}/liver.nii.gz", count)
+    starter = write_starter("mine", data=DATA)
+    assert "without labels" in starter.found
+    assert starter.table is None
+
+
+@pytest.mark.parametrize("name", ["$HOME", "${X}y"])
+def test_a_path_like_an_environment_variable_is_refused_before_writing(name):
+    write_pictures("train/{}/{}.png")
+    write_pictures("test/{}/{}.png")
+    DATA.rename(name)
+    result = CliRunner().invoke(app, ["new", "mine", "--data", name])
+    assert result.exit_code == 2
+    assert "E613" in result.output
+    assert not list(Path().glob("mine*"))
 
 
 def test_the_starter_learns_on_pictures():
@@ -113,7 +206,7 @@ def test_the_starter_learns_on_pictures():
 
 
 def test_dicom_without_suffix_is_labelled_by_class_folders():
-    write_dicom(f"{{}}/{SECRET}{{}}/study", suffix="")
+    write_dicom(f"{{0}}/{SECRET}{{0}}{{1}}/study", suffix="")
     source, catalogue, _ = plan_starter()
     assert type(source).__name__ == "Dicom"
     assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
@@ -131,7 +224,9 @@ def test_a_bare_pacs_export_says_which_table_to_add():
     lines = [f"{name}-{number},{name}" for name in CLASSES for number in range(4)]
     Path("mine-labels.csv").write_text("\n".join(["PatientID,label", *lines]))
     compile_plan(load_scenario(Path("mine.yaml")))
-    assert count_patients(plan_starter()[1]) == 8  # now the table is found
+    assert "check that mine-labels.csv" in write_starter("mine", data=DATA, force=True).todo
+    shutil.move("mine-labels.csv", DATA)
+    assert count_patients(plan_starter()[1]) == 8
 
 
 @pytest.mark.parametrize(
