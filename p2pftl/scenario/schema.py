@@ -509,7 +509,8 @@ def build_json_schema() -> Mapping[str, Any]:
         choices = schema["properties"][key].get("oneOf") or schema["properties"][key]["anyOf"]
         choices.append({"type": "object", "not": {"required": ["use"]}})
     schema["if"] = {"not": {"required": ["method"]}}
-    schema["then"] = {"properties": {key: {"required": ["use"]} for key in POLICY_KEYS}}
+    named = {"required": ["use"], "description": "needs `use` unless `method` sets it"}
+    schema["then"] = {"properties": dict.fromkeys(POLICY_KEYS, named)}
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         **schema,
