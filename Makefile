@@ -30,7 +30,7 @@ run: $(READY)
 test: $(DEV)
 	@# With PYTHONDONTWRITEBYTECODE, as in many containers, each process of a test would compile it anew.
 	$(BIN)/python -m compileall -q p2pftl
-	$(BIN)/python -m pytest -n 2 --dist loadgroup
+	$(BIN)/python -m pytest -n 2 --dist loadgroup --no-loadscope-reorder
 
 test-all: $(VENV)/docs-ready seeds-quick
 	$(INSTALL) --editable '.[mlflow,wandb]'

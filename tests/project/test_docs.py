@@ -138,6 +138,8 @@ SLOW_PAGES = (
     "docs/extending.md",
     "docs/privacy.md",
     "docs/resuming.md",
+    "docs/segmentation.md",
+    "docs/summary.md",
     "docs/twin.md",
 )
 REAL_CT = ("docs/real-ct.md", "Gossip and a server on real CT")
