@@ -83,11 +83,13 @@ def check_folder(run: Watched) -> None:
 # ---------------------------------------------------------------------- two moments
 
 
-@pytest.mark.ray
-def test_sigterm_in_the_rounds_of_a_run_on_ray(
-    tmp_path: Path, short: Path, synthetic_cache: Path
+@pytest.mark.parametrize(
+    "executor", ["local", pytest.param("ray", marks=[pytest.mark.ray, pytest.mark.slow])]
+)
+def test_sigterm_in_the_rounds_of_a_run(
+    executor: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
-    with started(tmp_path, short, synthetic_cache) as run:
+    with started(tmp_path, short, synthetic_cache, "--executor", executor) as run:
         run.until("round 2/400")
         sent = time.monotonic()
         run.signal(signal.SIGTERM)

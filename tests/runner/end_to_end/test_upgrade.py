@@ -114,6 +114,7 @@ def test_what_cannot_be_measured_is_refused(change: str, key: str) -> None:
         load_scenario(SCENARIO, [change])
 
 
+@pytest.mark.slow
 def test_a_small_upgrade_is_told_in_terminal_and_report(
     tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
