@@ -93,9 +93,10 @@ def test_sigterm_in_the_rounds_of_a_run(
         run.until("round 2/400")
         sent = time.monotonic()
         run.signal(signal.SIGTERM)
-        time.sleep(0.3)
-        # a second signal does no harm; the same one, as Python reports pending ones by their number
-        run.signal(signal.SIGTERM)
+        if executor == "ray":  # a local run has already ended by then
+            time.sleep(0.3)
+            # a second signal does no harm; the same one, as Python orders pending ones by number
+            run.signal(signal.SIGTERM)
         check_end(run, signal.SIGTERM, sent)
         assert json.loads((run.out / "summary.json").read_text())["twins"]["ct-01"]["rounds"] >= 2
 
