@@ -244,6 +244,7 @@ def test_a_fit_to_volumes_is_measured_beside_a_plain_loop() -> None:
     assert rows[2]["ratio"] == [rows[0]["fit_s"][0] / rows[1]["fit_s"][0]]
 
 
+@pytest.mark.slow
 def test_precisions_are_measured_beside_the_floor() -> None:
     assert [row["arithmetic"] for row in precision.speed("compact", 1)] == ["floor", "fp32", "bf16"]
     (row,) = precision.accuracy("compact", 1, 1)

@@ -252,6 +252,7 @@ def on_ray(place: Path, storm: Path, temporary: Path) -> Ran:
     return finished(storm, out=place / "ray", temporary=temporary)
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_ray_gives_the_digest_and_the_model_bytes_of_this_process(first: Ran, on_ray: Ran) -> None:
     assert on_ray.code == 0
@@ -262,6 +263,7 @@ def test_ray_gives_the_digest_and_the_model_bytes_of_this_process(first: Ran, on
     assert "local_baseline" in {path.name for path in on_ray.folder.iterdir()}
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_the_local_baseline_runs_in_the_same_actors(on_ray: Ran) -> None:
     actors = [line for line in on_ray.commands if line.startswith("ray::WorkerActor")]
@@ -271,12 +273,12 @@ def test_the_local_baseline_runs_in_the_same_actors(on_ray: Ran) -> None:
     assert len(actors) == started[0] + len(on_ray.of(facts.Revived) + baseline.of(facts.Revived))
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_the_address_of_the_dashboard_is_printed(on_ray: Ran) -> None:
     assert re.search(r"^dashboard http://127\.0\.0\.1:\d+$", on_ray.out, re.M)
 
 
-@pytest.mark.slow
 @pytest.mark.ray
 def test_packed_twins_give_the_same_bits(
     first: Ran, storm: Path, place: Path, temporary: Path

@@ -73,6 +73,7 @@ def test_a_classifier_uses_each_of_them(tmp_path: Path) -> None:
     assert json.loads((tmp_path / "again" / "summary.json").read_text())["digest"] == own["digest"]
 
 
+@pytest.mark.slow
 def test_segmentation_uses_each_of_them(tmp_path: Path) -> None:
     own = run(tmp_path, "own", VOLUMES, loss="mine:foreground", augment="mine:dark")
     assert own["mean"]["kinds"] % 1 == 0.5
