@@ -108,6 +108,7 @@ def test_a_model_of_another_shape_is_named(tmp_path: Path) -> None:
         play(make_run(Short()), tmp_path)
 
 
+@pytest.mark.slow
 def test_attacks_continue_from_checkpoints_through_all_faults(tmp_path: Path) -> None:
     run = add_attacks(
         storm(pace=Synchronous(4.0)),

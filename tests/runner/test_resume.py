@@ -180,6 +180,7 @@ def test_ctrl_c_when_all_twins_are_done_costs_nothing(
     assert stopped.models == short_run.models
 
 
+@pytest.mark.slow
 def test_an_interrupted_pass_of_the_local_baseline_is_resumed(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +216,7 @@ def test_more_rounds_can_be_interrupted_before_they_begin(
     assert "continuing after round" in here("--resume", copy, out=copy).out
 
 
+@pytest.mark.slow
 def test_a_run_that_was_resumed_after_its_first_twin_was_done_gets_more_rounds(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

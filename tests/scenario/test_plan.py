@@ -544,6 +544,7 @@ def losses(ran: Ran, twin: str) -> dict[float, float]:
     [{"kind": "hu_step", "hu": 300.0}, {"kind": "dose_change", "factor": 0.01}],
     ids=["hu_step", "dose_change"],
 )
+@pytest.mark.slow
 def test_a_scanner_that_changes_brings_other_pictures_from_then_on(
     incident: dict[str, Any], tmp_path: Path, base: dict[str, Any]
 ) -> None:

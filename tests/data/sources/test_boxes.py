@@ -70,7 +70,7 @@ def test_the_radiograph_is_denser_where_the_lesions_are() -> None:
     assert [len(boxes) for boxes in sound.boxes] == [0]
 
 
-@pytest.mark.parametrize("view", ["ct", pytest.param("radiograph", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("view", ["ct", "radiograph"])
 @pytest.mark.slow
 def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
     view: View, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch

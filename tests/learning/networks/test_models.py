@@ -207,6 +207,7 @@ def test_a_scenario_reads_its_learning_part_without_torch() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
+@pytest.mark.slow
 def test_the_compact_backbone_needs_no_torchvision() -> None:
     code = (
         "import sys; from p2pftl.learning.networks.models import Model, ModelSpec;"

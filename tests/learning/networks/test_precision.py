@@ -87,6 +87,7 @@ def test_in_bfloat16_features_are_short_and_logits_parameters_and_gradients_are_
     assert 0 < float(difference) < 0.01
 
 
+@pytest.mark.slow
 def test_in_bfloat16_a_step_changes_the_next_one_and_the_same_steps_give_the_same_bytes() -> None:
     one, losses = train_compact_model(FAST)
     again, _ = train_compact_model(FAST)

@@ -50,6 +50,7 @@ def read_summary(folder: Path) -> dict[str, Any]:
     return summary
 
 
+@pytest.mark.slow
 def test_the_report_shows_structures_and_patients(run: Run) -> None:
     folder = run("first", local_baseline=True)
     summary = read_summary(folder)

@@ -46,6 +46,7 @@ def run(folder: Path, **changes: Any) -> tuple[int, str]:
     ],
     ids=["multilabel", "regression", "backbone", "arrivals"],
 )
+@pytest.mark.slow
 def test_they_learn_and_exchange(
     tmp_path: Path,
     synthetic_cache: Path,
