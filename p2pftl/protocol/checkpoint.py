@@ -1,4 +1,4 @@
-"""Checkpoint of a twin, with models stored as differences from the initial one.
+"""Saved states of twins and cloud, with models stored as differences from the initial one.
 
 A twin is revived from its `TwinState` after a crash. A run that was stopped continues from the
 complete states of its participants, see `Participant.save_checkpoint`.
@@ -25,6 +25,7 @@ from p2pftl.params import (
     merge_ranges,
     scatter_ranges,
 )
+from p2pftl.protocol.cloud_interfaces import CoordinatorMemory
 from p2pftl.protocol.event_queue import Envelope
 from p2pftl.protocol.interfaces import (
     AggregatorState,
@@ -181,6 +182,34 @@ class TwinState:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
         """
         state: TwinState = unpack_state(data, [cls, BestModel])
+        return state
+
+
+@dataclass(frozen=True)
+class CloudState:
+    """State from which the cloud resumes after a crash.
+
+    Attributes:
+        completed: number of answers so far
+        incarnations: highest known incarnation of each twin
+    """
+
+    completed: int
+    incarnations: Mapping[str, int]
+    memory: CoordinatorMemory
+
+    def to_bytes(self) -> memoryview:
+        """Serialize the state, see `p2pftl.state_codec`."""
+        return join_pieces(pack_state(self))
+
+    @classmethod
+    def from_bytes(cls, saved: bytes | memoryview) -> CloudState:
+        """Return the state that `to_bytes` saved.
+
+        Raises:
+            CheckpointError: E502 if it is damaged, E505 if it has another schema
+        """
+        state: CloudState = unpack_state(saved, [cls])
         return state
 
 

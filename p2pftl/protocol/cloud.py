@@ -16,6 +16,7 @@ import numpy.typing as npt
 from p2pftl import events
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
+from p2pftl.protocol.checkpoint import CloudState
 from p2pftl.protocol.cloud_interfaces import (
     CheckingCoordinator,
     Coordinator,
@@ -23,7 +24,6 @@ from p2pftl.protocol.cloud_interfaces import (
     CoordinatorReply,
     Upload,
 )
-from p2pftl.protocol.cloud_state import CloudState
 from p2pftl.protocol.endpoint import Endpoint
 from p2pftl.protocol.event_queue import Envelope, EventQueue, QueueEventKind, StepResult
 from p2pftl.protocol.filtering import filter_uploads
