@@ -34,7 +34,7 @@ from p2pftl.learning.interfaces import (
     Teacher,
 )
 from p2pftl.params import ParameterLayout, Vector
-from p2pftl.protocol.event_queue import Participant
+from p2pftl.simulation.event_queue import Participant
 from p2pftl.protocol.interfaces import Pace
 from p2pftl.protocol.security.keys import KeyStore
 from p2pftl.protocol.settings import ProtocolSettings

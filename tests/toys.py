@@ -7,6 +7,7 @@ import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,14 +27,19 @@ from p2pftl.learning.interfaces import (
 from p2pftl.params import ParameterLayout, Vector
 from p2pftl.protocol.cloud import Cloud
 from p2pftl.protocol.cloud_interfaces import Coordinator
-from p2pftl.protocol.event_queue import Envelope, Participant
+from p2pftl.protocol.io import Peer
+from p2pftl.protocol.plain_exchange import PlainExchange
+from p2pftl.protocol.secure_exchange import SecureExchange
 from p2pftl.protocol.security.keys import KeyRing, KeyStore
 from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
+from p2pftl.protocol.twin import Twin
+from p2pftl.protocol.twin_parts import Exchange
 from p2pftl.registry import find_policy, list_policies
 from p2pftl.results.record import EventDigest
 from p2pftl.rng import make_generator
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor, incident_events
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.interfaces import Executor, MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import WeightedMean
@@ -306,14 +312,21 @@ class Toy:
         if not self.keys.ring.public.keys() >= {*self.names}:
             object.__setattr__(self, "keys", KeyStore.generate((*self.settings.everyone, CLOUD)))
 
-    def __call__(self, name: str) -> Participant:
-        from p2pftl.protocol.secure_twin import SecureTwin
-        from p2pftl.protocol.twin import Twin
+    def get_speed(self, name: str) -> float:
+        return self.speeds.get(name, 1.0)
 
+    def build_exchange(self, twin: Twin) -> Exchange:
+        if not self.settings.secure_aggregation:
+            return PlainExchange(twin)
+        return SecureExchange(twin, partial(self.world.bound_round_trip, twin.name))
+
+    def __call__(self, name: str) -> Peer:
         if name == CLOUD:
             task = self.task(self.settings.everyone[0], self.settings.seed, self.rate)
             keys = self.keys.get_keys(CLOUD)
-            return Cloud(self.coordinator, self.settings, self.world, keys, task.layout, task)
+            return Cloud(
+                self.coordinator, self.settings, self.world.topology, keys, task.layout, task
+            )
         about = {
             "train": 10,
             "validation": 0,
@@ -324,14 +337,14 @@ class Toy:
         }
         task = self.task(name, self.settings.seed, self.rate)
         device_link = self.device_link(name) if self.device_link else None
-        return (SecureTwin if self.settings.secure_aggregation else Twin)(
+        return Twin(
             name,
             task,
             self.settings,
-            self.world,
+            self.world.topology,
             self.keys.get_keys(name),
+            exchange=self.build_exchange,
             device_link=device_link,
-            speed=self.speeds.get(name, 1.0),
             description=about,
         )
 

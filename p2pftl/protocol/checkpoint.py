@@ -1,7 +1,7 @@
 """Saved states of twins and cloud, with models stored as differences from the initial one.
 
 A twin is revived from its `TwinState` after a crash. A run that was stopped continues from the
-complete states of its participants, see `Participant.save_checkpoint`.
+complete states of its participants, see `Peer.save_checkpoint`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from p2pftl.params import (
     scatter_ranges,
 )
 from p2pftl.protocol.cloud_interfaces import CoordinatorMemory
-from p2pftl.protocol.event_queue import Envelope
 from p2pftl.protocol.interfaces import (
     AggregatorState,
     DecodedPayload,
@@ -223,7 +222,6 @@ CHECKPOINT_TYPES = (
     DecodedPayload,
     DeviceStatus,
     MessageHeader,
-    Envelope,
     Offer,
     PendingSum,
     ReceivedUpdate,
@@ -236,4 +234,4 @@ CHECKPOINT_TYPES = (
     ViewMember,
     WeightedUpdate,
 )
-"""The dataclasses in `Participant.save_checkpoint`."""
+"""The dataclasses in `Peer.save_checkpoint`."""

@@ -5,7 +5,6 @@ The twins continue if it is offline.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence, Set
 from statistics import median_low
 from typing import Any
@@ -16,6 +15,7 @@ import numpy.typing as npt
 from p2pftl import events
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
+from p2pftl.protocol import io
 from p2pftl.protocol.checkpoint import CloudState
 from p2pftl.protocol.cloud_interfaces import (
     CheckingCoordinator,
@@ -25,7 +25,6 @@ from p2pftl.protocol.cloud_interfaces import (
     Upload,
 )
 from p2pftl.protocol.endpoint import Endpoint
-from p2pftl.protocol.event_queue import Envelope, EventQueue, QueueEventKind, StepResult
 from p2pftl.protocol.filtering import filter_uploads
 from p2pftl.protocol.interfaces import DeviceStatus
 from p2pftl.protocol.merging import drop_overflows
@@ -36,8 +35,7 @@ from p2pftl.protocol.security.update_filter import discount_refused
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.protocol.transport.messages import MessageHeader, hash_payload
-from p2pftl.world.topology import CLOUD
-from p2pftl.world.world import World
+from p2pftl.world.topology import CLOUD, Topology
 
 CHECKPOINT_FIELDS = (
     "uploads", "latest_rounds", "memory", "model", "merged_round", "incarnation", "completed", "seq"
@@ -63,7 +61,7 @@ class Cloud:
         self,
         coordinator: Coordinator,
         settings: ProtocolSettings,
-        world: World,
+        topology: Topology,
         keys: ParticipantKeys,
         layout: ParameterLayout,
         task: Task | None = None,
@@ -74,12 +72,11 @@ class Cloud:
         self.coordinator = coordinator
         self.settings = settings
         self.cloud_settings = settings.cloud
-        self.world = world
-        self.endpoint = Endpoint(keys, settings, world)
+        self.keys = keys
+        self.endpoint = Endpoint(keys, settings, topology)
         self.layout = layout
         self.task = task
         self.initial = initial
-        self.event_queue = EventQueue()
         self.mailbox = Mailbox(settings.message_expectation(CLOUD, layout))
         self.uploads: dict[str, ReceivedUpdate] = {}
         # Round of each twin's newest upload; lost with the process, as the mailbox is.
@@ -92,32 +89,22 @@ class Cloud:
         self.incarnation = 1
         self.completed = 0
         self.seq = 0
-        self._events: list[events.Event] = []
-        self._envelopes: list[Envelope] = []
+        self._outputs: list[io.Output] = []
 
-    def begin(self, at: float = 0.0) -> StepResult:
-        if self.incarnation > 1:
-            self._events.append(
-                events.Revived(t=at, twin=CLOUD, incarnation=self.incarnation, round=self.completed)
-            )
-        return self._build_step_result(round_done=True)
-
-    def post(self, envelope: Envelope) -> None:
-        self.event_queue.push_envelope(envelope)
-
-    def advance(self, until: float) -> StepResult:
-        completed = self.completed
-        while self.event_queue.next_time() < until and self.completed == completed:
-            t, kind, content = self.event_queue.pop()
-            if kind is QueueEventKind.MESSAGE:
-                self._receive(t, content)
-                continue
-            up_again = self.world.next_up_time(CLOUD, t)
-            if up_again is None:
-                self._send_answers(t, content)
-            elif math.isfinite(up_again):
-                self.event_queue.push(up_again, kind, content)
-        return self._build_step_result(round_done=self.completed > completed)
+    def handle(self, now: float, event: io.Input) -> list[io.Output]:
+        """Process one input, and return what the driver has to do, in order."""
+        match event:
+            case io.Start() if self.incarnation > 1:
+                incarnation, number = self.incarnation, self.completed
+                self._outputs.append(
+                    events.Revived(t=now, twin=CLOUD, incarnation=incarnation, round=number)
+                )
+            case io.Received():
+                self._receive(now, event)
+            case io.Deadline(number):
+                self._send_answers(now, number)
+        outputs, self._outputs = self._outputs, []
+        return outputs
 
     def snapshot(self) -> memoryview:
         """Return the saved state: round, incarnations of the twins, memory of the coordinator."""
@@ -140,31 +127,27 @@ class Cloud:
         return state | {
             "mailbox": self.mailbox.save_state(),
             "round_proofs": self.endpoint.signer.proofs.save_state(),
-            "event_queue": self.event_queue.save_state(),
         }
 
-    def load_checkpoint(self, saved: Mapping[str, Any]) -> StepResult:
+    def load_checkpoint(self, saved: Mapping[str, Any]) -> None:
         for name in CHECKPOINT_FIELDS:
             setattr(self, name, saved[name])
         self.mailbox.restore_state(saved["mailbox"])
         self.endpoint.signer.proofs.restore_state(saved["round_proofs"])
-        self.event_queue.restore_state(saved["event_queue"])
-        return self._build_step_result(round_done=False)
 
-    def _receive(self, t: float, envelope: Envelope) -> None:
+    def _receive(self, t: float, received: io.Received) -> None:
         event, update = self.endpoint.receive(
-            self.mailbox, envelope, t, self._check_upload, self.completed
+            self.mailbox, received, t, self._check_upload, self.completed
         )
-        self._events.append(event)
+        self._outputs.append(event)
         if update is None:
             return
         if not self.uploads:
-            self.event_queue.push(
-                t + self.cloud_settings.deadline, QueueEventKind.DEADLINE, self.completed
-            )
+            closes = t + self.cloud_settings.deadline
+            self._outputs.append(io.SetTimer(closes, io.Deadline(self.completed)))
         self.uploads[update.header.sender] = update
         self.latest_rounds[update.header.sender] = update.header.round
-        if len(self.uploads) == len(self.settings.everyone):
+        if all(name in self.uploads for name in self.settings.everyone if self.keys.knows(name)):
             self._send_answers(t, self.completed)
 
     def _check_upload(self, update: ReceivedUpdate) -> None:
@@ -200,7 +183,7 @@ class Cloud:
         except (
             TrainingDiverged
         ) as error:  # one twin's values can cause it, and must not end the run
-            self._events.append(
+            self._outputs.append(
                 events.TrainingRejected(t=t, twin=CLOUD, round=round, reason=error.problem)
             )
             reply = CoordinatorReply({}, self.memory)
@@ -215,7 +198,7 @@ class Cloud:
                 groups=reply.groups,
                 figures={**(reply.metrics or {}), **self._score_model()},
             )
-            self._events.append(merged)
+            self._outputs.append(merged)
             self._send_models(t, reply.models, without_upload)
         self.memory = reply.memory
         self.uploads = {}
@@ -227,7 +210,7 @@ class Cloud:
         refused = filter_uploads(uploads, self.settings, self.layout, self.initial, clusters)
         for name, reason in sorted(refused.items()):
             number = self.uploads[name].header.round
-            self._events.append(
+            self._outputs.append(
                 events.UpdateRefused(t=t, twin=CLOUD, sender=name, round=number, reason=reason)
             )
         return {name: upload for name, upload in uploads.items() if name not in refused}
@@ -323,25 +306,8 @@ class Cloud:
             model=model,
             models=models,
         )
-        event, envelope = self.endpoint.send(header, payload)
-        self._events.append(event)
-        if envelope is not None:
-            self._envelopes.append(envelope)
-
-    def _build_step_result(self, *, round_done: bool) -> StepResult:
-        upcoming = self.event_queue.next_time()
-        step = StepResult(
-            name=CLOUD,
-            events=tuple(self._events),
-            envelopes=tuple(self._envelopes),
-            next_event_at=upcoming,
-            earliest_send=upcoming,
-            reaction_time=0.0,
-            round_done=round_done,
-            done=False,
-        )
-        self._events, self._envelopes = [], []
-        return step
+        if self.keys.knows(receiver):  # it may have been removed since its upload
+            self._outputs.append(self.endpoint.send(header, payload))
 
 
 def _convert_to_upload(update: ReceivedUpdate) -> Upload:

@@ -26,8 +26,6 @@ def check_claims(
     """
     header = update.header
     _check_role(header)
-    if header.sent_at > update.arrived_at:
-        raise MessageError(codes.IMPLAUSIBLE_HEADER, "sent after it arrived")
     if header.kind == "answer":
         if not 0 <= header.model < header.models:
             raise MessageError(codes.IMPLAUSIBLE_HEADER, "a model that is not among those offered")

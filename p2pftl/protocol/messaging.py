@@ -22,13 +22,15 @@ from p2pftl.world.topology import Topology
 
 @dataclass
 class RoundState:
-    """State of a twin's current round. Times are virtual seconds.
+    """State of a twin's current round. Times are seconds on its own clock.
 
     Attributes:
         degree: number of peers that the twin sends to
-        sent: whether local training has ended and the messages are sent
+        started_at: start of the round
+        sent_at: end of the local training, when the messages to the partners are sent
+        sent: whether all messages are sent and have their receipts
         expected_senders: peers whose messages the twin waits for
-        arrival_times: arrival time of the twin's own message at each receiver
+        arrival_times: when each receiver has the twin's own message, by its receipt
         closes: deadline for messages of peers
         cloud_deadline: deadline for the cloud's answer, -inf without an upload
         upload_number: message number of the upload, see `number_message`
@@ -44,9 +46,11 @@ class RoundState:
     number: int
     degree: int
     directed: bool
+    started_at: float = 0.0
+    sent_at: float = 0.0
     sent: bool = False
     expected_senders: frozenset[str] = frozenset()
-    arrival_times: Mapping[str, float] = field(default_factory=dict)
+    arrival_times: dict[str, float] = field(default_factory=dict)
     closes: float = 0.0
     cloud_deadline: float = -math.inf
     upload_number: int = -1
@@ -73,7 +77,7 @@ class RoundState:
 
 @dataclass(frozen=True)
 class StartedTraining:
-    """Local training that has started in virtual time.
+    """Local training that has started and not ended.
 
     Attributes:
         data: the studies to train on

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pftl import codes
-from p2pftl.atomic_write import make_private_folder, write_atomically
-from p2pftl.errors import CheckpointError
 from p2pftl.events import PrivacySpent
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState
 from p2pftl.learning.privacy.accounting import round_up
@@ -25,32 +21,14 @@ class PrivacyBudget:
 
     Attributes:
         steps_per_crash: most steps that the twin can take after its last saved state
-        file: holds `steps` as well, written before a model is sent; None for seeded noise. A run
-            that continues from a checkpoint repeats rounds: with seeded noise to the bit, which
-            reveals nothing new, but with the system's noise they count again.
         steps: steps spent; never falls
-
-    Raises:
-        CheckpointError: E511 if `file` is damaged
     """
 
     task: LocalTask
     mechanism: GaussianMechanism
     steps_per_crash: int
-    file: Path | None = None
     steps: int = field(default=0, init=False)
     _unpaid: int | None = field(default=None, init=False)  # steps of the training under way
-
-    def __post_init__(self) -> None:
-        if self.file is None or not self.file.exists():
-            return
-        try:
-            self.steps = int(self.file.read_text(encoding="ascii"))
-        except (OSError, ValueError):
-            problem, fix = "the privacy spent cannot be read", "restore the file, or start anew"
-            raise CheckpointError(
-                codes.DAMAGED_PRIVACY_BUDGET, problem, where=str(self.file), fix=fix
-            ) from None
 
     def restore(self, steps: int, crashes: int) -> None:
         """Continue from a saved state.
@@ -82,22 +60,11 @@ class PrivacyBudget:
         )
 
     def charge(self, t: float, round: int) -> list[PrivacySpent]:
-        """Count the last training's steps before its result is used; return its event, if any.
-
-        Raises:
-            CheckpointError: E509 if `file` cannot be written
-        """
+        """Count the last training's steps before its result is used; return its event, if any."""
         if self._unpaid is None:
             return []
         steps, self._unpaid = self._unpaid, None
         self.steps += steps
-        if self.file is not None:
-            try:
-                make_private_folder(self.file.parent)
-                write_atomically(self.file, f"{self.steps}\n", durable=True)
-            except OSError as error:
-                problem = f"the privacy spent cannot be written (errno {error.errno})"
-                raise CheckpointError(codes.DISK_FULL, problem, fix="free some space") from None
         spent = PrivacySpent(
             t=t,
             twin=self.task.name,

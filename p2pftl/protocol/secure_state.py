@@ -127,4 +127,4 @@ def weight_announced(
 def read_present(answer: ReceivedUpdate) -> tuple[bytes, float]:
     """Return the nonce in an answer to a roll call, and when its values were announced, s."""
     nonce, announced_at = PRESENT_FORMAT.unpack(answer.payload.raw.tobytes())
-    return nonce, min(max(0.0, announced_at), answer.header.sent_at)
+    return nonce, min(max(0.0, announced_at + answer.clock_offset), answer.header.sent_at)

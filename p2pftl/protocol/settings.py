@@ -51,6 +51,7 @@ class ProtocolSettings:
         keep_best: whether each twin keeps its best model besides the current one
         secure_aggregation: pairwise pads on all values that twins send, None without
         saved_every: number of rounds from one saved state of a twin to the next
+        round_seconds: least time from the start of one round to that of the next, s
         max_samples: most training samples that each twin can have; no limit for others
     """
 
@@ -76,6 +77,7 @@ class ProtocolSettings:
     encrypt: bool = False
     secure_aggregation: SecureAggregation | None = None
     saved_every: int = 1
+    round_seconds: float = 0.0
     max_samples: Mapping[str, int] = field(default_factory=dict)
 
     def can_have_samples(self, twin: str, samples: int) -> bool:

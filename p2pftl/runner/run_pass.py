@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -174,9 +174,11 @@ class RunPass:
         if factory.settings.encrypt:
             self.show_status("messages are encrypted")
         first_steps = self.executor.start(
-            replace(factory, ledgers=folder.with_name(PRIVACY_FOLDER)),
+            factory,
             workers,
-            CheckpointStore(folder, plan.scenario.checkpoint.every),
+            CheckpointStore(
+                folder, plan.scenario.checkpoint.every, folder.with_name(PRIVACY_FOLDER)
+            ),
             checkpoint,
         )
         return Conductor(

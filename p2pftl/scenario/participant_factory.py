@@ -6,13 +6,14 @@ A twin reads its images in its own process, so images are never sent between pro
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pftl import codes
+from p2pftl.attacks.attacker import Attacker
 from p2pftl.attacks.interfaces import ScriptedAttack, list_attackers, list_triggers
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
@@ -26,10 +27,14 @@ from p2pftl.params import ParameterLayout
 from p2pftl.policy_files import PolicyFile
 from p2pftl.protocol.cloud import Cloud
 from p2pftl.protocol.cloud_interfaces import Coordinator
-from p2pftl.protocol.event_queue import Participant
+from p2pftl.protocol.io import Peer
+from p2pftl.protocol.plain_exchange import PlainExchange
 from p2pftl.protocol.privacy_budget import PrivacyBudget
+from p2pftl.protocol.secure_exchange import SecureExchange
 from p2pftl.protocol.security.keys import KeyStore
 from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.protocol.twin import Twin
+from p2pftl.protocol.twin_parts import Behaviour, Exchange
 from p2pftl.scanner.simulator.faults import affects_images
 from p2pftl.scenario.checks.devices import convert_device_faults
 from p2pftl.scenario.privacy import TwinPrivacy
@@ -85,8 +90,9 @@ class ParticipantFactory:
         extra_metrics: additional metrics for classifiers, by key
         target_scale: mean and standard deviation of the first target of all training images
         privacy: noise and steps of each twin, empty without differential privacy
-        ledgers: folder for the privacy that twins have spent, None for no files
         attacks: the scripted attacks
+        round_trip: longest time for a small message to a twin and back, s; None for that of the
+            simulated links
     """
 
     files: frozenset[PolicyFile]
@@ -117,12 +123,16 @@ class ParticipantFactory:
     extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
     target_scale: tuple[float, float] = (0.0, 1.0)
     privacy: Mapping[str, TwinPrivacy] = field(default_factory=dict)
-    ledgers: Path | None = None
     attacks: tuple[ScriptedAttack, ...] = ()
+    round_trip: float | None = None
     _cache: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
-    def __call__(self, name: str) -> Participant:
+    def __call__(self, name: str) -> Peer:
         return self._build_cloud() if name == CLOUD else self._build_twin(name)
+
+    def get_speed(self, name: str) -> float:
+        """Return the compute speed of a participant relative to a nominal scanner."""
+        return 1.0 if name == CLOUD else self.scanners[name].speed
 
     def _build_cloud(self) -> Cloud:
         assert self.coordinator is not None
@@ -131,8 +141,8 @@ class ParticipantFactory:
         # Where a minority may disagree, only the initial model tells an inverted one from it.
         if getattr(self.coordinator, "forms_clusters", False) and not self.own_classes:
             initial = (task or self._build_cloud_task()).initial_parameters()
-        keys = self.keys.get_keys(CLOUD)
-        return Cloud(self.coordinator, self.settings, self.world, keys, self.layout, task, initial)
+        topology, keys = self.world.topology, self.keys.get_keys(CLOUD)
+        return Cloud(self.coordinator, self.settings, topology, keys, self.layout, task, initial)
 
     def _can_score_cloud(self) -> bool:
         """Return whether the cloud's model is complete, and all twins have one test."""
@@ -158,7 +168,7 @@ class ParticipantFactory:
         cohorts["test"] = self._make_once("test common", lambda: self._read_samples(test))
         return replace(self, previews=None).build_task(CLOUD, cohorts)
 
-    def _build_twin(self, name: str) -> Participant:
+    def _build_twin(self, name: str) -> Twin:
         from p2pftl.learning.torch_setup import prepare_torch
 
         prepare_torch()  # must be called before torch is imported
@@ -177,14 +187,15 @@ class ParticipantFactory:
         )
         if isinstance(cohorts["train"], VolumeCohort):
             description["labels"] = cohorts["train"].count_contours()
-        return self._choose_twin_class(name, cohorts["train"])(
+        return Twin(
             name,
             task,
             self.settings,
-            self.world,
+            self.world.topology,
             self.keys.get_keys(name),
+            exchange=self._build_exchange,
+            behaviour=partial(self._build_behaviour, train=cohorts["train"]),
             device_link=self._build_device_link(name, cohorts),
-            speed=scanner.speed,
             description=description,
             privacy=self._build_privacy_budget(name, task),
         )
@@ -235,19 +246,19 @@ class ParticipantFactory:
                 where="privacy",
                 fix="derive it from NetworkTask",
             )
-        planned, file = self.privacy[name], None
-        if self.ledgers is not None and planned.mechanism.privacy.randomness == "system":
-            file = self.ledgers / f"{name}.steps"
-        return PrivacyBudget(task, planned.mechanism, planned.steps_per_crash, file)
+        planned = self.privacy[name]
+        return PrivacyBudget(task, planned.mechanism, planned.steps_per_crash)
 
-    def _choose_twin_class(self, name: str, train: Any) -> Callable[..., Participant]:
-        from p2pftl.attacks.attacker_twin import AttackerTwin
-        from p2pftl.protocol.secure_twin import SecureTwin
-        from p2pftl.protocol.twin import Twin
+    def _build_exchange(self, twin: Twin) -> Exchange:
+        if not self.settings.secure_aggregation:
+            return PlainExchange(twin)
+        simulated = partial(self.world.bound_round_trip, twin.name)
+        return SecureExchange(twin, lambda peer: self.round_trip or simulated(peer))
 
-        if name not in list_attackers(self.attacks):
-            return SecureTwin if self.settings.secure_aggregation else Twin
-        return partial(AttackerTwin, attacks=self.attacks, train=train, classes=self.num_classes)
+    def _build_behaviour(self, twin: Twin, train: Any) -> Behaviour:
+        if twin.name not in list_attackers(self.attacks):
+            return Behaviour()
+        return Attacker(twin, self.attacks, train, self.num_classes)
 
     def build_task(self, name: str, cohorts: Mapping[str, Any]) -> Task:
         """Return what a twin learns from its cohorts, by split. Needs torch."""

@@ -5,17 +5,20 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import CheckpointError
-from p2pftl.events import EVENT_TYPES
+from p2pftl.events import EVENT_TYPES, PrivacySpent
 from p2pftl.protocol.checkpoint import CHECKPOINT_TYPES
+from p2pftl.protocol.io import Output, Peer
+from p2pftl.protocol.privacy_budget import PrivacyBudget
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.state_codec import check_state_file, pack_state, unpack_state
 
 PRIVATE = 0o600  # permissions: parameters can reveal training data
@@ -33,10 +36,14 @@ class CheckpointStore:
 
     Attributes:
         every: number of rounds from one saved state to the next; the start counts as a round
+        privacy_folder: folder for the DP-SGD steps of each twin, None for no files. A run that
+            continues from a checkpoint repeats rounds: with seeded noise to the bit, which reveals
+            nothing new, but with the system's noise they count again.
     """
 
     folder: Path
     every: int = 1
+    privacy_folder: Path | None = None
 
     def save(self, name: str, state: bytes | memoryview) -> None:
         """Write the state of participant `name`, over its last one.
@@ -58,6 +65,43 @@ class CheckpointStore:
 
     def _file(self, name: str) -> Path:
         return self.folder / f"{name}.state"
+
+    def save_privacy(self, peer: Peer, outputs: Iterable[Output]) -> None:
+        """Make the steps of the last `PrivacySpent` in `outputs` durable.
+
+        Raises:
+            CheckpointError: E509, if the file cannot be written
+        """
+        file = self._find_privacy_file(peer)
+        spent = [output.steps for output in outputs if isinstance(output, PrivacySpent)]
+        if file is not None and spent:
+            with translate_disk_errors("the privacy spent"):
+                make_private_folder(file.parent)
+                write_atomically(file, f"{spent[-1]}\n", durable=True)
+
+    def load_privacy(self, peer: Peer) -> None:
+        """Charge a newly built twin the steps that it has spent before.
+
+        Raises:
+            CheckpointError: E511, if the file is damaged
+        """
+        file = self._find_privacy_file(peer)
+        if file is None or not file.exists():
+            return
+        try:
+            steps = int(file.read_text(encoding="ascii"))
+        except (OSError, ValueError):
+            problem, fix = "the privacy spent cannot be read", "restore the file, or start anew"
+            raise CheckpointError(
+                codes.DAMAGED_PRIVACY_BUDGET, problem, where=str(file), fix=fix
+            ) from None
+        cast(Any, peer).privacy.restore(steps, crashes=0)
+
+    def _find_privacy_file(self, peer: Peer) -> Path | None:
+        budget: PrivacyBudget | None = getattr(peer, "privacy", None)
+        if not (self.privacy_folder and budget) or budget.mechanism.privacy.randomness != "system":
+            return None
+        return self.privacy_folder / f"{peer.name}.steps"
 
 
 @dataclass(frozen=True)
@@ -186,7 +230,7 @@ def read_state_file(file: Path) -> Any:
         CheckpointError: E501 if it cannot be read, E502 if it is damaged, E505 if it has another
             schema
     """
-    types = (*CHECKPOINT_TYPES, *EVENT_TYPES.values())
+    types = (*CHECKPOINT_TYPES, Envelope, *EVENT_TYPES.values())
     return unpack_state(_read_file(file, "checkpoint"), types)
 
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from p2pftl.errors import P2pftlError
 from p2pftl.events import Crashed, Event, IncidentBegan, IncidentEnded, TwinDone, TwinLost
-from p2pftl.protocol.event_queue import StepResult
+from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.interfaces import (
     Executor,
     MessageDelivered,

@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import StepResult
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
+from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.interfaces import Executor, ExecutorReport, T
 from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder
 

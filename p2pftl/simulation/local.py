@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Envelope, StepResult
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
+from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.interfaces import ExecutorReport, MessageDelivered, ParticipantAdvanced, T
 from p2pftl.simulation.worker import ModelQuery, ParticipantBuilder, Worker
 

@@ -7,20 +7,33 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from p2pftl.learning.interfaces import Task
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Envelope, Participant, QueueEventKind, StepResult
+from p2pftl.protocol.io import Peer
 from p2pftl.protocol.security.keys import KeyStore, PrivateKeys
 from p2pftl.protocol.twin import Twin
 from p2pftl.simulation.checkpoint_store import CheckpointStore, read_state_file, write_state_file
+from p2pftl.simulation.event_queue import Envelope, StepResult
+from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.state_codec import pack_state
+from p2pftl.world.world import World
 
-ParticipantBuilder = Callable[[str], Participant]
-"""Builds a participant by name, in the process that will run it: reads its studies, builds its
-model.
-"""
+
+class ParticipantBuilder(Protocol):
+    """Factory of the participants of a simulated run."""
+
+    @property
+    def world(self) -> World: ...
+
+    def __call__(self, name: str) -> Peer:
+        """Build a participant in the process that will run it, with its studies and model."""
+        ...
+
+    def get_speed(self, name: str) -> float:
+        """Return the compute speed of a participant relative to a nominal scanner."""
+        ...
 
 
 def split_private_keys(
@@ -72,7 +85,7 @@ class Worker:
         self.build_participant = build_participant
         self.store = store
         self.short_training_time = short_training_time
-        self.members: dict[str, Participant] = {}
+        self.members: dict[str, SimulatedParticipant] = {}
         self._unsaved: dict[str, int] = {}
         # training runs that are not computed yet: virtual time of their end, by participant
         self._started_trainings: dict[str, float] = {}
@@ -83,13 +96,19 @@ class Worker:
         if private:
             cast(Any, self.build_participant).keys.private.update(private)
 
+    def _build(self, name: str) -> SimulatedParticipant:
+        build = self.build_participant
+        peer = build(name)
+        self.store.load_privacy(peer)
+        return SimulatedParticipant(peer, build.world, build.get_speed(name))
+
     def begin(self, names: Iterable[str]) -> list[StepResult]:
         """Build the participants `names`, and return their first steps, at virtual time 0."""
         steps = []
         for name in names:
-            self.members[name] = self.build_participant(name)
+            self.members[name] = self._build(name)
             steps.append(self.members[name].begin(0.0))
-            self.store.save(name, self.members[name].snapshot())
+            self.store.save(name, self.members[name].peer.snapshot())
         return steps
 
     def save_checkpoint(self, file: Path) -> dict[str, str]:
@@ -131,9 +150,9 @@ class Worker:
         return [steps[name] for name in names]
 
     def _load_member(self, name: str, saved: Mapping[str, Any]) -> StepResult:
-        member = self.members[name] = self.build_participant(name)
+        member = self.members[name] = self._build(name)
         step = member.load_checkpoint(saved["member"])
-        self.store.save(name, saved["revival"] or member.snapshot())
+        self.store.save(name, saved["revival"] or member.peer.snapshot())
         self._unsaved[name] = saved["unsaved"]
         self._note_started_training(name)
         return step
@@ -160,10 +179,10 @@ class Worker:
     def _note_started_training(self, name: str) -> Twin | None:
         """Note when the local training of twin `name` ends; return None if none has started."""
         member = self.members[name]
-        if not isinstance(member, Twin) or not member.started_training:
+        if (ends_at := member.training_ends_at) is None:
             return None
-        self._started_trainings[name] = member.event_queue.next_time_of(QueueEventKind.TRAINED)
-        return member
+        self._started_trainings[name] = ends_at
+        return member.twin
 
     @property
     def next_started_training(self) -> str:
@@ -176,20 +195,19 @@ class Worker:
 
     def _advance(self, name: str, until: float) -> StepResult:
         step = self.members[name].advance(until)
+        self.store.save_privacy(self.members[name].peer, step.events)  # before its messages leave
         unsaved = self._unsaved.get(name, 0) + step.round_done
         if unsaved >= self.store.every or (unsaved and step.done):
-            self.store.save(name, self.members[name].snapshot())
+            self.store.save(name, self.members[name].peer.snapshot())
             unsaved = 0
         self._unsaved[name] = unsaved
         return step
 
     def train_locally(self, name: str) -> None:
         """Compute the local training that `name` has begun."""
-        twin = self.members[name]
-        assert isinstance(twin, Twin)
         del self._started_trainings[name]
         started_at = time.monotonic()
-        twin.train_locally()
+        self.members[name].compute_training()
         self._training_times[name] = time.monotonic() - started_at
 
     def post(self, envelope: Envelope) -> None:
@@ -212,8 +230,8 @@ class Worker:
             CheckpointError: E501, E502, if the state cannot be read or does not fit
         """
         state = self.store.load(name)
-        member = self.build_participant(name)
-        member.restore(state, incarnation)
+        member = self._build(name)
+        member.peer.restore(state, incarnation)
         self.members[name] = member
         self._started_trainings.pop(name, None)
         return member.begin(at)
@@ -245,10 +263,10 @@ class Worker:
         return [result, result if (best == last).all() else query(twin.task, best)]
 
     def _get_twin(self, name: str) -> Twin:
-        member = self.members[name]
-        if not isinstance(member, Twin):
+        twin = self.members[name].twin
+        if twin is None:
             raise KeyError(name)
-        return member
+        return twin
 
 
 def _join_steps(first: StepResult, second: StepResult) -> StepResult:

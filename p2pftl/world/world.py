@@ -25,6 +25,7 @@ from p2pftl.world.incidents import (
 from p2pftl.world.links import MIN_LATENCY, RETRANSMISSION_TIMEOUTS, Link
 from p2pftl.world.topology import CLOUD, Pair, Topology
 
+SMALL_MESSAGE_BYTES = 2000
 _LOSS_PRIORITY = ("left", "receiver crashed", "receiver down")
 """Reasons by priority: a sender is told only the first one that applies to its receiver."""
 
@@ -72,6 +73,12 @@ class World:
     def min_latency(self, src: str, dst: str) -> float:
         """Return the shortest possible delay from `src` to `dst`: seconds, at least MIN_LATENCY."""
         return max(self.link(src, dst).latency, MIN_LATENCY)
+
+    def bound_round_trip(self, a: str, b: str) -> float:
+        """Return the longest time for a small message from `a` to `b` and back, faults aside."""
+        links = (self.link(a, b), self.link(b, a))
+        delays = (one.latency + one.jitter + SMALL_MESSAGE_BYTES / one.bandwidth for one in links)
+        return sum(delays) + 1e-3  # also on a link without any delay
 
     def simulate_transmission(
         self,

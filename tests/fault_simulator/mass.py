@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Envelope, QueueEventKind
+from p2pftl.simulation.event_queue import Envelope, QueueEventKind
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
 from p2pftl.protocol.transport.messages import read_message_header
 from tests.fault_simulator.merges import MergeLog

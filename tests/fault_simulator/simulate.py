@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pftl.events import Event
-from p2pftl.protocol.event_queue import Participant
+from p2pftl.simulation.event_queue import Participant
 from p2pftl.protocol.twin import Twin
 from p2pftl.rng import make_generator
 from p2pftl.runner.early_stopping import EarlyStopping

@@ -12,7 +12,7 @@ import numpy as np
 
 from p2pftl.errors import CheckpointError
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Envelope, StepResult
+from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.interfaces import (
     ExecutorReport,

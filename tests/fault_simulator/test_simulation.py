@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.protocol.event_queue import EventQueue
+from p2pftl.simulation.event_queue import EventQueue
 from p2pftl.protocol.interfaces import SharedModel
 from p2pftl.protocol.transport.mailbox import Mailbox, SeenMessages
 from p2pftl.simulation.lookahead import SafeTimes

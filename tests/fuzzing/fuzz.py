@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pftl import events
 from p2pftl.params import ParameterLayout, Vector
-from p2pftl.protocol.event_queue import Envelope, Participant
+from p2pftl.simulation.event_queue import Envelope, Participant
 from p2pftl.protocol.security.encryption import Payload
 from p2pftl.protocol.transport.messages import (
     DISHONEST_CODES,

@@ -18,7 +18,7 @@ from p2pftl.params import ParameterLayout
 from p2pftl.protocol.checkpoint import CloudState
 from p2pftl.protocol.cloud import Cloud
 from p2pftl.protocol.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
-from p2pftl.protocol.event_queue import Envelope
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.registry import find_policy, list_policies
 from p2pftl.simulation.local import LocalExecutor

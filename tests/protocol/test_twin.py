@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from p2pftl import events as facts
 from p2pftl.learning.interfaces import CurrentData, RoundWorkload
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import StepResult
+from p2pftl.simulation.event_queue import StepResult
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.protocol.transport.messages import MESSAGE_PREFIX
 from p2pftl.registry import find_policy, list_policies

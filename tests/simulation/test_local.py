@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from p2pftl.protocol.event_queue import Envelope
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalExecutor

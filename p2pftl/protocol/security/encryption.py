@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from p2pftl import codes
 from p2pftl.errors import MessageError
-from p2pftl.protocol.security.keys import KEY_BYTES, ParticipantKeys
+from p2pftl.protocol.security.keys import KEY_BYTES, ParticipantKeys, PublicKeys
 from p2pftl.protocol.transport.buffer_pool import BufferPool
 from p2pftl.protocol.transport.messages import Message
 
@@ -40,7 +40,7 @@ class MessageCipher:
 
     def __init__(self, keys: ParticipantKeys) -> None:
         self._keys = keys
-        self._ciphers: dict[tuple[str, str], ChaCha20Poly1305] = {}
+        self._ciphers: dict[tuple[PublicKeys, str], ChaCha20Poly1305] = {}
         # The last payload, its key and its ciphertext. Weak, so that they do not outlive messages.
         self._last: tuple[weakref.ref[Payload], bytes, weakref.ref[Payload]] | None = None
 
@@ -90,7 +90,8 @@ class MessageCipher:
 
     def _get_cipher(self, peer: str, sender: str) -> ChaCha20Poly1305:
         """Return the cipher of the link to `peer`, in the direction in which `sender` sends."""
-        if (peer, sender) not in self._ciphers:
+        link = self._keys.ring.public[peer], sender
+        if link not in self._ciphers:
             key = self._keys.derive_pairwise_key(peer, f"messages of {sender}".encode())
-            self._ciphers[peer, sender] = ChaCha20Poly1305(key)
-        return self._ciphers[peer, sender]
+            self._ciphers[link] = ChaCha20Poly1305(key)
+        return self._ciphers[link]

@@ -75,7 +75,11 @@ class ParticipantKeys:
         self.name, self.ring = name, ring
         self._signing = Ed25519PrivateKey.from_private_bytes(private.signing)
         self._exchange = X25519PrivateKey.from_private_bytes(private.exchange)
-        self._shared_secrets: dict[str, bytes] = {}
+        self._shared_secrets: dict[PublicKeys, bytes] = {}
+
+    def knows(self, peer: str) -> bool:
+        """Return whether `peer` has keys; in live mode, `ring` changes with the members."""
+        return peer in self.ring.public
 
     def sign(self, content: bytes) -> bytes:
         """Return this participant's signature of `content` in this run, 64 bytes."""
@@ -98,12 +102,13 @@ class ParticipantKeys:
         Args:
             context: what the key is for; another context gives an unrelated key
         """
-        if peer not in self._shared_secrets:
-            public = X25519PublicKey.from_public_bytes(self.ring.public[peer].exchange)
-            self._shared_secrets[peer] = self._exchange.exchange(public)
+        keys = self.ring.public[peer]
+        if keys not in self._shared_secrets:
+            public = X25519PublicKey.from_public_bytes(keys.exchange)
+            self._shared_secrets[keys] = self._exchange.exchange(public)
         info = b"\0".join([*(name.encode() for name in sorted((self.name, peer))), context])
         hkdf = HKDF(SHA256(), KEY_BYTES, salt=self.ring.run_nonce, info=info)
-        return hkdf.derive(self._shared_secrets[peer])
+        return hkdf.derive(self._shared_secrets[keys])
 
 
 @dataclass(frozen=True)

@@ -92,7 +92,9 @@ class MessageSigner:
             MessageError: E423 if one is forged or malformed
         """
         for proof in unpack_proofs(message.signature[_SIGNATURE.size :], self.proofs.witnesses):
-            if not self.proofs.is_new(proof):
+            # The sender may know a member that this site has not confirmed yet.
+            is_unconfirmed = proof.signer in self.twins and not self.keys.knows(proof.signer)
+            if is_unconfirmed or not self.proofs.is_new(proof):
                 continue
             if proof.signer not in self.twins or not self.keys.is_signed_by(
                 proof.signer, proof.content, proof.signature

@@ -31,7 +31,7 @@ MESSAGE_MAGIC = b"P2PF"
 MESSAGE_VERSION = 2
 MESSAGE_PREFIX = struct.Struct(">4sBHQ")
 MAX_HEADER_BYTES = 4096
-SECURE_KINDS = ("roll_call", "present", "view", "padded")  # see protocol/secure_twin.py
+SECURE_KINDS = ("roll_call", "present", "view", "padded")  # see protocol/secure_exchange.py
 MESSAGE_KINDS = ("update", "upload", "answer", *SECURE_KINDS)
 MAX_FINGERPRINT_VALUE = 1e6
 """Upper limit for the magnitude of each number of a fingerprint; NaN fails the comparison too."""
@@ -110,10 +110,10 @@ class MessageHeader:
         age: see `SharedModel`
         mass: see `SharedModel`
         degree: number of partners of the sender in this round
-        closes: virtual time until which the sender waits for this round's messages
+        closes: time on the sender's clock until which it waits for this round's messages
         last_merged: last round in which the sender merged an update of the receiver, else -1; in an
             answer, the lower median of the rounds that the cloud's twins are in
-        sent_at: virtual seconds
+        sent_at: seconds on the sender's clock
         reply_to: in an answer, the `seq` of the upload it belongs to; else -1
         device_status: status of the sender's device. A sender that withholds its update sends no
             ranges, no payload and quality 0, so that no twin waits for it; such an upload only asks

@@ -30,10 +30,10 @@ from p2pftl.errors import DataError, P2pftlError
 from p2pftl.optional import suggest_install
 from p2pftl.params import Vector
 from p2pftl.policy_files import locate_error
-from p2pftl.protocol.event_queue import Envelope, StepResult
 from p2pftl.protocol.security.keys import PrivateKeys
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.cpu_slots import CpuSlots
+from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.worker import AdvanceOrder, ModelQuery, ParticipantBuilder, Worker
 
 T = TypeVar("T")
@@ -253,7 +253,7 @@ class WorkerActor:
         def act() -> list[StepResult] | ActorFailure:
             with self._change:
                 self._run, self._number, self._outbox, self._version = run, number, _Outbox(), -1
-                self._store = staged = _StagedStore(store.folder, store.every)
+                self._store = staged = _StagedStore(store.folder, store.every, store.privacy_folder)
                 self._worker = worker = Worker(build_participant, staged, SHORT_TRAINING_TIME)
             worker.add_private_keys(private_keys)
             self.move(moves)
@@ -287,7 +287,7 @@ class WorkerActor:
             with self._change:
                 self._run, self._number = run, number
                 if self._worker is None:
-                    self._store = _StagedStore(store.folder, store.every)
+                    self._store = _StagedStore(store.folder, store.every, store.privacy_folder)
                     self._worker = Worker(build_participant, self._store, SHORT_TRAINING_TIME)
                 worker = self._worker
             worker.add_private_keys(private_keys)

@@ -22,9 +22,9 @@ from ray.exceptions import ActorUnschedulableError, RayActorError, RayError, Ray
 from p2pftl import codes
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import StepResult
 from p2pftl.protocol.security.keys import PrivateKeys
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
+from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.interfaces import (
     ExecutorReport,
     MessageDelivered,

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from p2pftl.errors import MessageError
 from p2pftl.events import MessageRefused
-from p2pftl.protocol.event_queue import Envelope
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.protocol.interfaces import LIFECYCLES
 from p2pftl.protocol.transport.messages import (
     MAX_HEADER_BYTES,

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.errors import P2pftlError
 from p2pftl.params import Vector
-from p2pftl.protocol.event_queue import Envelope
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.protocol.transport.messages import MAX_HEADER_BYTES
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan

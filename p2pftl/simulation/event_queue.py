@@ -1,4 +1,4 @@
-"""Event queue and envelopes of a participant, and the interface that executors call."""
+"""Event queue of a simulated participant, and the envelopes and results of its steps."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pftl.events import Event
-from p2pftl.world.world import World
 
 
 class QueueEventKind(IntEnum):
@@ -63,6 +62,7 @@ class Envelope:
         cached_hash: hash of the payload from this process, so that receivers in the same process
             need not compute it again
         signature: see `Message`
+        sent_at: virtual time of sending
     """
 
     sender: str
@@ -73,6 +73,7 @@ class Envelope:
     payload: npt.NDArray[np.uint8] | None
     cached_hash: CachedPayloadHash | None = field(default=None, compare=False, repr=False)
     signature: bytes = b""
+    sent_at: float = 0.0
 
     @property
     def payload_hash(self) -> bytes | None:
@@ -111,51 +112,6 @@ class StepResult:
     reaction_time: float
     round_done: bool
     done: bool
-
-
-class Participant(Protocol):
-    """A twin or the cloud: a pure state machine. No I/O, no clock, no Ray."""
-
-    world: World
-
-    def begin(self, at: float) -> StepResult:
-        """Queue the first event, at virtual time `at`."""
-        ...
-
-    def post(self, envelope: Envelope) -> None:
-        """Queue a message at each of its arrival times."""
-        ...
-
-    def advance(self, until: float) -> StepResult:
-        """Process events before virtual time `until`, at most to the end of one round."""
-        ...
-
-    def snapshot(self) -> bytes | memoryview:
-        """Return the state that `restore` needs to continue from here."""
-        ...
-
-    def restore(self, saved: bytes, incarnation: int) -> None:
-        """Load a saved state after a crash; called before `begin`.
-
-        Raises:
-            CheckpointError: E502 if it is damaged, E505 if it has another schema
-        """
-        ...
-
-    def save_checkpoint(self) -> dict[str, Any]:
-        """Return the complete state, mailbox and event queue included, for `load_checkpoint`."""
-        ...
-
-    def load_checkpoint(self, saved: Mapping[str, Any]) -> StepResult:
-        """Continue exactly where `save_checkpoint` was called; called instead of `begin`.
-
-        Returns:
-            A step without events and messages.
-
-        Raises:
-            CheckpointError: E502 if the state belongs to another model or device
-        """
-        ...
 
 
 @dataclass

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from p2pftl import events
-from p2pftl.protocol.event_queue import Envelope, QueueEventKind
+from p2pftl.simulation.event_queue import Envelope, QueueEventKind
 from p2pftl.protocol.secure_aggregation.pairwise import (
     SecureAggregation,
     ViewMember,

@@ -1,0 +1,213 @@
+"""Drive a twin or the cloud in virtual time, with simulated links, outages and training times."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+from p2pftl import events
+from p2pftl.protocol import io
+from p2pftl.protocol.transport.messages import SECURE_KINDS, Message
+from p2pftl.protocol.twin import Twin
+from p2pftl.simulation.event_queue import (
+    CachedPayloadHash,
+    Envelope,
+    EventQueue,
+    QueueEventKind,
+    StepResult,
+)
+from p2pftl.world.world import World
+
+MIN_TRAINING_TIME = 1e-6
+
+
+class SimulatedParticipant:
+    """A peer with its event queue. Receipts come without delay, and are always right.
+
+    Args:
+        speed: compute speed relative to a nominal scanner
+
+    Attributes:
+        twin: the peer if it is a twin, None for the cloud
+    """
+
+    def __init__(self, peer: io.Peer, world: World, speed: float = 1.0) -> None:
+        self.peer, self.world, self.speed = peer, world, speed
+        self.twin = twin = peer if isinstance(peer, Twin) else None
+        self.event_queue = EventQueue()
+        samples = twin.task.workload(0, twin.get_data()).samples if twin else 0
+        self._min_training_time = max(self._compute_time(samples), MIN_TRAINING_TIME)
+        self._computed: io.TrainingEnded | None = None  # not yet ended in virtual time
+        self._events: list[events.Event] = []
+        self._envelopes: list[Envelope] = []
+
+    @property
+    def training_ends_at(self) -> float | None:
+        """Virtual end of the local training that has started, None if none is left to compute."""
+        if self.twin is None or self.twin.started_training is None or self._computed:
+            return None
+        return self.event_queue.next_time_of(QueueEventKind.TRAINED)
+
+    def begin(self, at: float = 0.0) -> StepResult:
+        """Start the peer at virtual time `at`."""
+        self._feed(at, io.Start())
+        return self._build_step_result(round_done=True)
+
+    def post(self, envelope: Envelope) -> None:
+        """Queue a message at each of its arrival times."""
+        self.event_queue.push_envelope(envelope)
+
+    def advance(self, until: float) -> StepResult:
+        """Process events before virtual time `until`.
+
+        Stop earlier at the end of a round or at the start of local training.
+        """
+        completed = self.peer.completed
+        while self.event_queue.next_time() < until and self.peer.completed == completed:
+            t, kind, content = self.event_queue.pop()
+            if kind is QueueEventKind.MESSAGE:
+                self._feed(t, _open_envelope(content))
+            elif self.twin and self.twin.retired:
+                continue
+            elif (up_again := self.world.next_up_time(self.peer.name, t)) == math.inf:
+                self._feed(t, io.Stop())
+            elif up_again is not None:
+                self.event_queue.push(up_again, kind, content)
+            elif kind is QueueEventKind.TRAINED:
+                ended, self._computed = self.compute_training(), None
+                self._feed(t, ended)
+            elif kind is QueueEventKind.DEADLINE:
+                self._feed(t, io.Deadline(content))
+            else:
+                self._feed(t, io.RoundDue())
+                if self.twin and self.twin.started_training:
+                    break
+        return self._build_step_result(round_done=self.peer.completed > completed)
+
+    def compute_training(self) -> io.TrainingEnded:
+        """Compute the local training that has started, once.
+
+        An executor may call this early, to train several twins in parallel.
+        """
+        assert self.twin is not None
+        self._computed = self._computed or io.TrainingEnded(self.twin.train())
+        return self._computed
+
+    def save_checkpoint(self) -> dict[str, Any]:
+        """Return the complete state, for `load_checkpoint`."""
+        return self.peer.save_checkpoint() | {"event_queue": self.event_queue.save_state()}
+
+    def load_checkpoint(self, saved: Mapping[str, Any]) -> StepResult:
+        """Continue where `save_checkpoint` was called, and return a step without events.
+
+        Raises:
+            CheckpointError: E502 if the state belongs to another model or device
+        """
+        self.peer.load_checkpoint(saved)
+        self.event_queue.restore_state(saved["event_queue"])
+        return self._build_step_result(round_done=False)
+
+    def _feed(self, t: float, first: io.Input) -> None:
+        """Give the peer an input, and then the receipts of the messages that it causes."""
+        inputs = deque([first])
+        while inputs:
+            for output in self.peer.handle(t, inputs.popleft()):
+                match output:
+                    case io.Send():
+                        inputs.append(self._transmit(output))
+                    case io.SetTimer():
+                        self._set_timer(output)
+                    case io.StartTraining():
+                        self._start_training(t, output)
+                    case _:
+                        self._events.append(output)
+
+    def _set_timer(self, timer: io.SetTimer) -> None:
+        match timer.event:
+            case io.RoundDue():
+                self.event_queue.push(timer.at, QueueEventKind.ROUND_START)
+            case io.Deadline(number):
+                self.event_queue.push(timer.at, QueueEventKind.DEADLINE, number)
+            case io.TrainingEnded():
+                self._computed = timer.event
+                self.event_queue.push(timer.at, QueueEventKind.TRAINED)
+
+    def _start_training(self, t: float, work: io.StartTraining) -> None:
+        name = self.peer.name
+        slowdown = self.world.slowdown(name, t)
+        nominal = max(self._compute_time(work.samples), MIN_TRAINING_TIME)
+        training = max(self._min_training_time, nominal * (work.relative_cost * slowdown))
+        until = t + training + self._compute_time(work.validation_cost) * slowdown
+        self.event_queue.push(until, QueueEventKind.TRAINED)
+        if work.has_samples:
+            started = events.TrainingStarted(t=t, twin=name, round=work.round, until=until)
+            self._events.append(started)
+
+    def _compute_time(self, samples: float) -> float:
+        return samples * self.twin.settings.seconds_per_sample / self.speed if self.twin else 0.0
+
+    def _transmit(self, send: io.Send) -> io.Receipt:
+        """Send a message over its simulated link.
+
+        The random draws depend only on sender, receiver, round and incarnation. So another
+        neighbour, or a cloud, does not change the other transmissions.
+        """
+        name, header, message = self.peer.name, send.header, send.message
+        # A round has several messages of secure aggregation, each with its own draws.
+        draw = send.number if header.kind in SECURE_KINDS else header.incarnation
+        transit = self.world.simulate_transmission(
+            name, header.receiver, header.sent_at, send.size, header.round, draw, send.patience
+        )
+        sent = events.MessageSent(
+            t=header.sent_at, twin=name, to=header.receiver, round=header.round, bytes=send.size,
+            arrives=transit.arrives, lost=transit.lost, copies=transit.copies,
+        )  # fmt: skip
+        self._events.append(sent)
+        if transit.arrives is not None:
+            times = tuple(t for t in (transit.arrives, transit.duplicate_arrives) if t is not None)
+            digest = send.payload_hash
+            cached = CachedPayloadHash(weakref.ref(message.payload), digest) if digest else None
+            envelope = Envelope(
+                name, header.receiver, times, send.number, message.head, message.payload, cached,
+                message.signature, header.sent_at,
+            )  # fmt: skip
+            self._envelopes.append(envelope)
+        return io.Receipt(send.number, transit.arrives)
+
+    def _build_step_result(self, *, round_done: bool) -> StepResult:
+        upcoming = self.event_queue.next_time()
+        earliest_send, reaction_time = self._bound_next_send(upcoming)
+        step = StepResult(
+            name=self.peer.name,
+            events=tuple(self._events),
+            envelopes=tuple(self._envelopes),
+            next_event_at=upcoming,
+            earliest_send=earliest_send,
+            reaction_time=reaction_time,
+            round_done=round_done,
+            done=self.twin is not None and self.twin.retired,
+        )
+        self._events, self._envelopes = [], []
+        return step
+
+    def _bound_next_send(self, upcoming: float) -> tuple[float, float]:
+        """Return `earliest_send` and `reaction_time` of a `StepResult`."""
+        twin = self.twin
+        if twin is None or twin.exchange.replies_at_once:
+            return upcoming, 0.0
+        if twin.sends_no_more:
+            return math.inf, math.inf
+        training_end = self.event_queue.next_time_of(QueueEventKind.TRAINED)
+        earliest = min(training_end, upcoming + self._min_training_time)
+        # A received message can end a round early only in lockstep or with a cloud.
+        reacts = twin.settings.pace.lockstep or twin.settings.cloud is not None
+        return earliest, self._min_training_time if reacts else math.inf
+
+
+def _open_envelope(envelope: Envelope) -> io.Received:
+    assert envelope.payload is not None
+    message = Message(envelope.head, envelope.payload, envelope.signature)
+    return io.Received(envelope.sender, message, envelope.sent_at, envelope.payload_hash)
