@@ -54,7 +54,11 @@ def simplify_spelling(name: str) -> str:
 
 
 def number_classes(
-    names: Sequence[str], order: Sequence[str] | None, places: Sequence[str], root: str
+    names: Sequence[str],
+    order: Sequence[str] | None,
+    places: Sequence[str],
+    root: str,
+    at_site: bool = False,
 ) -> tuple[tuple[str, ...], list[int]]:
     """Return the class names and the class number of each image.
 
@@ -63,12 +67,13 @@ def number_classes(
         order: class names in label order, None for natural order
         places: description of each image, for error messages
         root: description of the data set, for error messages
+        at_site: whether these are the images of one site only, which may all have one class
 
     Raises:
         DataError: E302 (fewer than two classes) or E333 (a name that is not in `order`)
     """
     classes = tuple(order) if order else tuple(sorted(set(names), key=natural_sort_key))
-    if len(classes) < 2 or len(set(names)) < 2:
+    if len(classes) < 2 or (len(set(names)) < 2 and not at_site):
         raise DataError(
             codes.TOO_FEW_CLASSES,
             f"{len(set(names))} class(es) with images; at least 2 are needed",
@@ -85,6 +90,25 @@ def number_classes(
                 fix=suggest_name(name, classes),
             )
     return classes, [number[name] for name in names]
+
+
+def check_missing_names(missing: Sequence[str], unused: Sequence[str], where: str) -> None:
+    """Check that a declared class which a site's list of labels lacks has no other name there.
+
+    Args:
+        missing: declared classes that the list lacks
+        unused: labels of the list that belong to no declared class
+
+    Raises:
+        DataError: E333 if there are both
+    """
+    if missing and unused:
+        raise DataError(
+            codes.INVALID_LABEL,
+            f"has the label {unused[0]}, which is not declared, and lacks {missing[0]}",
+            where=where,
+            fix=f"rename the label as in the scenario; if it is another, add {missing[0]} here",
+        )
 
 
 def _split_words(name: str) -> list[str]:

@@ -267,6 +267,29 @@ class DataSource(Protocol):
         return None
 
 
+@dataclass(frozen=True)
+class SiteSource(DataSource):
+    """A data source that one site can use alone, without the data of the others.
+
+    Attributes:
+        at_site: whether the files are those of one site only, which may lack classes
+        classes_key: key of the scenario that declares the classes
+    """
+
+    at_site: bool = field(default=False, kw_only=True, repr=False, metadata={"key": False})
+    classes_key: ClassVar[str] = "classes"
+
+    def get_declared_classes(self) -> tuple[str, ...]:
+        """Return `Catalogue.classes` as the keys of the source fix them; empty if they do not."""
+        return self.targets or tuple(getattr(self, self.classes_key) or ())
+
+    def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
+        """Return the positions in `Catalogue.classes` of those that some sample has."""
+        if self.targets:
+            return {k for s in samples for k, value in enumerate(s.targets) if value is not None}
+        return {sample.label for sample in samples}
+
+
 class PatientSplit(Protocol):
     """Interface of splits, which divide patients among twins (entry point `p2pftl.split`).
 

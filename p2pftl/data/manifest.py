@@ -74,7 +74,12 @@ class Manifest:
 
 
 def read_manifest(
-    manifest: str, root: str | None, targets: Sequence[str] = (), *, allow_ids: bool = False
+    manifest: str,
+    root: str | None,
+    targets: Sequence[str] = (),
+    *,
+    allow_ids: bool = False,
+    at_site: bool = False,
 ) -> Manifest:
     """Read a manifest, see `read_table`. Other columns are ignored.
 
@@ -82,6 +87,7 @@ def read_manifest(
         root: folder to which the column `file` is relative, None for the folder of the table
         targets: columns with numbers that are read instead of `label`
         allow_ids: whether one of ID_COLUMNS can stand in place of `file`
+        at_site: whether it is the table of one site only, where some targets may have no value
 
     Raises:
         DataError: E301, E307 or E308 if the table cannot be read, E333 for a missing label or
@@ -104,7 +110,8 @@ def read_manifest(
                 codes.INVALID_MANIFEST, problem, where=row.where, fix="keep one of the lines"
             )
         rows.append(row)
-    _check_rows(rows, targets, manifest, header)
+    has_values = any(value is not None for row in rows for value in row.targets)
+    _check_rows(rows, () if at_site and has_values else targets, manifest, header)
     doubts = () if allow_ids else table.check_patient_column()  # DICOM slices name their patients
     return Manifest(tuple(rows), (*table.findings, *doubts), id_field)
 

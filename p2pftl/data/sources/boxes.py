@@ -17,7 +17,8 @@ from annotated_types import Ge, Interval
 from p2pftl import codes
 from p2pftl.data.archives import stamp_file
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
-from p2pftl.data.cohort import Catalogue, DataSource, Sample, Window
+from p2pftl.data.class_names import check_missing_names
+from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
@@ -40,7 +41,7 @@ _STRETCHED = Reason(codes.IMAGE_CONVERTED, "stretched, with their boxes: not squ
 
 
 @dataclass(frozen=True)
-class DicomBoxes(DataSource):
+class DicomBoxes(SiteSource):
     """CT slices in DICOM files with lesion boxes in Pascal VOC files.
 
     A slice without a Pascal VOC file has no lesion.
@@ -70,6 +71,9 @@ class DicomBoxes(DataSource):
     broken: Literal["refuse", "skip"] = "refuse"
     assume_hu: bool = False
     has_boxes: ClassVar[bool] = True
+
+    def get_declared_classes(self) -> tuple[str, ...]:
+        return self._slices.get_declared_classes()
 
     def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
         """Read the headers below `path`.
@@ -129,11 +133,12 @@ class DicomBoxes(DataSource):
             broken=self.broken,
             assume_hu=self.assume_hu,
             window=self.window,
+            at_site=self.at_site,
         )
 
 
 @dataclass(frozen=True)
-class CocoBoxes(DataSource):
+class CocoBoxes(SiteSource):
     """Image files with the boxes of a COCO file.
 
     Images become 8-bit grey and are resampled (not cropped) to a square. If the entries of the
@@ -165,13 +170,33 @@ class CocoBoxes(DataSource):
     broken: Literal["refuse", "skip"] = "refuse"
     has_boxes: ClassVar[bool] = True
 
+    def get_declared_classes(self) -> tuple[str, ...]:
+        return (NO_BOX_CLASS, *self.classes) if self.classes else ()
+
+    def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
+        """Return the classes of all boxes, and 0: every image has background."""
+        images = self._list_images()[1]
+        return {0, *(kind for sample in samples for kind in images[sample.index].kinds)}
+
     def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
         """List the images of the COCO file, and check each.
 
         Raises:
             DataError: E301, E307, E308, E330, E333; E304 if the test fold is empty
         """
-        classes, listed = self._list_images()
+        categories, listed = self._list_images()
+        classes = self.classes or categories
+        missing = [name for name in classes if name not in categories]
+        if self.at_site:
+            unused = [name for name in categories if name not in classes]
+            check_missing_names(missing, unused, self.annotations)
+        elif missing:
+            raise DataError(
+                codes.INVALID_LABEL,
+                f"there is no category {missing[0]}",
+                where=self.annotations,
+                fix=suggest_name(missing[0], categories),
+            )
         folder = Path(self.path).expanduser()
         images, facts, omissions, turns = [], [], [], []
         for image in listed:
@@ -276,19 +301,11 @@ class CocoBoxes(DataSource):
         return Images(self.path, size=self.size, window=self.window)
 
     def _list_images(self) -> tuple[tuple[str, ...], list[_CocoImage]]:
-        """Return the class names, and all images in the order of the file."""
+        """Return the names of the categories, and all images in the order of the file."""
         document = _read_coco_file(self.annotations)
         with suppress(KeyError, TypeError, ValueError, AttributeError, OverflowError):
             names = {int(entry["id"]): str(entry["name"]) for entry in document["categories"]}
             classes = self.classes or tuple(names.values())
-            missing = [name for name in classes if name not in names.values()]
-            if missing:
-                raise DataError(
-                    codes.INVALID_LABEL,
-                    f"there is no category {missing[0]}",
-                    where=self.annotations,
-                    fix=suggest_name(missing[0], names.values()),
-                )
             kinds = {key: classes.index(name) + 1 for key, name in names.items() if name in classes}
             images = {
                 int(entry["id"]): _CocoImage.parse(entry, index)
@@ -299,7 +316,7 @@ class CocoBoxes(DataSource):
             for entry in document["annotations"]:
                 kind = kinds.get(int(entry["category_id"]))
                 images[int(entry["image_id"])].add_box(entry["bbox"], kind)
-            return classes, list(images.values())
+            return tuple(names.values()), list(images.values())
         raise DataError(
             codes.INVALID_LABEL,
             "is not a COCO file of boxes",

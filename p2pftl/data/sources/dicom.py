@@ -16,7 +16,7 @@ from annotated_types import Ge, Interval
 
 from p2pftl import codes
 from p2pftl.data.class_names import number_classes, unify_spellings
-from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample, Window, stack_targets
+from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Window, stack_targets
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
 from p2pftl.data.dicom.patient_ids import SHARED_ID, identify_patients
@@ -51,7 +51,7 @@ LabelSource = Literal["manifest", "boxes", "manufacturer", "kernel", "kernel_gro
 
 
 @dataclass(frozen=True)
-class Dicom(DataSource):
+class Dicom(SiteSource):
     """The CT slices under `path`, as Hounsfield units.
 
     Attributes:
@@ -62,6 +62,7 @@ class Dicom(DataSource):
             boxes, whichever is given.
         manifest: CSV table `file,label[,patient][,split][,scanner]`; `file` is a file or a folder,
             or in its place stands PatientID, StudyInstanceUID, SeriesInstanceUID or SOPInstanceUID
+        classes: class names in label order; default: those found, in natural order
         targets: columns of the manifest with numbers, instead of `label`: 0 or 1 for `task:
             multilabel`, any for `task: regression`; an empty cell is an unknown value
         boxes: folder of Pascal VOC files named by SOPInstanceUID, one per image with a lesion;
@@ -81,6 +82,7 @@ class Dicom(DataSource):
     size: Annotated[int, Interval(ge=16, le=1024)] = 128
     label: LabelSource | None = None
     manifest: str | None = None
+    classes: tuple[str, ...] | None = None
     targets: tuple[str, ...] = ()
     boxes: str | None = None
     block: Annotated[int, Ge(1)] | None = None
@@ -89,6 +91,11 @@ class Dicom(DataSource):
     broken: Literal["refuse", "skip"] = "refuse"
     assume_hu: bool = False
     window: Window = (-550.0, 1500.0)
+
+    def get_declared_classes(self) -> tuple[str, ...]:
+        """Return the targets or classes; labels from boxes need no declaration."""
+        by_boxes = self.label == "boxes" or (self.boxes and not self.label and not self.manifest)
+        return super().get_declared_classes() or (LESION_CLASSES if by_boxes else ())
 
     def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
         """Check the headers and pixels below `path`.
@@ -103,7 +110,9 @@ class Dicom(DataSource):
         check_has_table(self.targets, self.manifest)
         manifest = None
         if self.manifest:
-            manifest = read_manifest(self.manifest, self.path, self.targets, allow_ids=True)
+            manifest = read_manifest(
+                self.manifest, self.path, self.targets, allow_ids=True, at_site=self.at_site
+            )
         label = self._resolve_label_source()
         reader = FolderReader(self.broken, self.assume_hu, self.kernels)
         files = reader.list_dicom_files(self.path, manifest)
@@ -231,7 +240,7 @@ class Dicom(DataSource):
         if label != "manifest" or self.targets:
             return names, ()
         sites = [entry.row.scanner if entry.row else "" for entry in slices]
-        return unify_spellings(names, sites, None, "slices")
+        return unify_spellings(names, sites, self.classes, "slices")
 
     def _build_catalogue(
         self,
@@ -242,9 +251,9 @@ class Dicom(DataSource):
     ) -> Catalogue:
         classes, numbers = self.targets, [0] * len(slices)
         if not self.targets:
-            order = LESION_CLASSES if label == "boxes" else None
+            order = self.get_declared_classes()
             places = [entry.file.where for entry in slices]
-            classes, numbers = number_classes(names, order, places, self.path)
+            classes, numbers = number_classes(names, order, places, self.path, self.at_site)
         if self.block:
             patients = _group_slice_blocks([s.header for s in slices], patients, self.block)
         samples = tuple(

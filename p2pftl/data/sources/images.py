@@ -24,7 +24,7 @@ from p2pftl.data.archives import (
     stamp_file,
 )
 from p2pftl.data.class_names import number_classes, simplify_spelling, unify_spellings
-from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample, Window, stack_targets
+from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Window, stack_targets
 from p2pftl.data.files import name_file_by_rank, natural_sort_key
 from p2pftl.data.findings import (
     Finding,
@@ -61,7 +61,7 @@ _NOT_IN_TABLE = Reason(codes.INVALID_LABEL, "left out: no line of the table name
 
 
 @dataclass(frozen=True)
-class Images(DataSource):
+class Images(SiteSource):
     """PNG, JPEG, BMP, TIFF, WebP or PGM files as 8-bit grey, resampled (not cropped) to a square.
 
     Colour becomes luma (ITU-R 601-2); transparent pixels are blended with black.
@@ -118,7 +118,7 @@ class Images(DataSource):
         check_has_table(self.targets, self.manifest)
         omissions: list[Reason] = []
         if self.manifest:
-            manifest = read_manifest(self.manifest, self.path, self.targets)
+            manifest = read_manifest(self.manifest, self.path, self.targets, at_site=self.at_site)
             listed, findings = (
                 _list_table_images(manifest.rows, omissions, self.broken),
                 manifest.findings,
@@ -140,7 +140,8 @@ class Images(DataSource):
             names, renamings = unify_spellings(labels, sites, self.classes, "images")
             findings += renamings
             rows = [replace(row, label=name) for row, name in zip(rows, names, strict=True)]
-            classes, numbers = number_classes(names, self.classes, [r.where for r in rows], root)
+            places = [row.where for row in rows]
+            classes, numbers = number_classes(names, self.classes, places, root, self.at_site)
         patients = _join_patients(rows, facts, self._assign_patients(listed))
         samples = tuple(
             Sample(str(row.file), 0, number, patient, row.scanner, row.split, row.targets)

@@ -13,7 +13,7 @@ from annotated_types import Interval
 
 from p2pftl import codes
 from p2pftl.data.class_names import number_classes, unify_spellings
-from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample, Window, stack_targets
+from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Window, stack_targets
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.findings import Finding, Reason, make_empty_error
 from p2pftl.data.kernel_table import BuiltInKernel
@@ -57,7 +57,7 @@ class _ListedVolume:
 
 
 @dataclass(frozen=True)
-class LabelledVolumes(DataSource):
+class LabelledVolumes(SiteSource):
     """CT volumes in NIfTI or DICOM files with one class or set of values per volume.
 
     All are brought to one orientation and spacing. The network sees a box of `slices` x `size` x
@@ -67,6 +67,7 @@ class LabelledVolumes(DataSource):
         manifest: CSV table `file,label[,patient][,split][,scanner]`; `file` is a NIfTI file, or the
             folder of a series, a study or a patient, whose volumes all get the label
         path: folder to which `file` is relative, null for the folder of the table
+        classes: class names in label order; default: those found, in natural order
         targets: columns with numbers, instead of `label`; an empty cell is an unknown value
         spacing: distance of the voxels in mm: slices, rows, columns
         slices: slices of the box
@@ -80,6 +81,7 @@ class LabelledVolumes(DataSource):
 
     manifest: str
     path: str | None = None
+    classes: tuple[str, ...] | None = None
     targets: tuple[str, ...] = ()
     spacing: tuple[Spacing, Spacing, Spacing] = (6.0, 6.0, 6.0)
     slices: Annotated[int, Interval(ge=8, le=1024)] = 64
@@ -101,7 +103,7 @@ class LabelledVolumes(DataSource):
             DataError: E3xx
         """
         require_volume_readers()
-        manifest = read_manifest(self.manifest, self.path, self.targets)
+        manifest = read_manifest(self.manifest, self.path, self.targets, at_site=self.at_site)
         finder = self._make_finder()
         finder.findings += manifest.findings
         volumes = [
@@ -122,9 +124,12 @@ class LabelledVolumes(DataSource):
         classes, labels = self.targets, [0] * len(volumes)
         if not self.targets:
             names, sites = [row.label for row in rows], [row.scanner for row in rows]
-            names, renamings = unify_spellings(names, sites, None, "volumes")
+            names, renamings = unify_spellings(names, sites, self.classes, "volumes")
             finder.findings += renamings
-            classes, labels = number_classes(names, None, [r.where for r in rows], self.manifest)
+            places = [row.where for row in rows]
+            classes, labels = number_classes(
+                names, self.classes, places, self.manifest, self.at_site
+            )
         keys = [row.patient or row.where for row in rows]
         are_named = bool(rows[0].patient)
         keys = finder.group_patients(files, [v.fingerprints for v in volumes], keys, are_named)
@@ -146,7 +151,7 @@ class LabelledVolumes(DataSource):
         Raises:
             DataError: E3xx
         """
-        manifest = read_manifest(self.manifest, self.path, self.targets)
+        manifest = read_manifest(self.manifest, self.path, self.targets, at_site=True)
         rows = {str(row.file): row for row in manifest.rows}
         find_volumes = cache(lambda file: _find_row_volumes(rows[file], self._make_finder()))
         voxels = allocate((len(samples), self.slices, self.size, self.size), np.int16)

@@ -17,7 +17,7 @@ from annotated_types import Interval
 from numpy.lib import format as npy
 
 from p2pftl import codes
-from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
+from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
@@ -35,7 +35,7 @@ _LUMA = np.array([299, 587, 114], np.float32) / 1000  # ITU-R 601-2, as Pillow's
 
 
 @dataclass(frozen=True)
-class Npz(DataSource):
+class Npz(SiteSource):
     """MedMNIST-style .npz archive: train_images, train_labels, optional val_ and test_ arrays.
 
     Images are uint8 [N, H, W] or [N, H, W, 1 or 3]; labels are integers [N] or [N, 1]. The test
@@ -71,7 +71,7 @@ class Npz(DataSource):
             labels = {part: archive.labels(part) for part in parts}
         present = np.unique(np.concatenate(list(labels.values())))
         names = self.classes or tuple(str(i) for i in range(int(present.max(initial=-1)) + 1))
-        if len(present) < 2:
+        if len(present) < (1 if self.at_site else 2):
             raise DataError(
                 codes.TOO_FEW_CLASSES,
                 f"{len(present)} class(es) with images; at least 2 are needed",

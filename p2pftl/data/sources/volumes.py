@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar, Literal
 
@@ -11,14 +11,15 @@ import numpy as np
 from annotated_types import Interval
 
 from p2pftl import codes
-from p2pftl.data.cohort import Catalogue, DataSource, Sample, Window
+from p2pftl.data.class_names import check_missing_names
+from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.findings import Finding, make_empty_error
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.patients import hash_samples, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.case_reader import find_case_files, read_case
-from p2pftl.data.volumes.cases import Case, CaseList, list_cases
+from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, list_cases
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.data.volumes.grid import choose_grid, find_box, resample, shift_affine
 from p2pftl.data.volumes.nifti import require_volume_readers
@@ -30,7 +31,7 @@ MAX_STRUCTURES = 255
 
 
 @dataclass(frozen=True)
-class Volumes(DataSource):
+class Volumes(SiteSource):
     """CT volumes with masks of their structures, in NIfTI or DICOM files.
 
     All volumes are brought to one orientation and spacing, and borders that the window shows black
@@ -65,6 +66,7 @@ class Volumes(DataSource):
     broken: Literal["refuse", "skip"] = "refuse"
     assume_hu: bool = False
     has_masks: ClassVar[bool] = True
+    classes_key: ClassVar[str] = "structures"
 
     @property
     def size(self) -> int:
@@ -79,7 +81,10 @@ class Volumes(DataSource):
         """
         require_volume_readers()
         listing = list_cases(self.path, self.manifest)
-        structures = tuple(self._compile_patterns(listing))
+        patterns = self._compile_patterns(listing)
+        structures = tuple(patterns)
+        if self.at_site:
+            _check_labels(patterns, listing.labels, f"{self.path}: {NNUNET_FILE}")
         finder = self._make_finder()
         finder.findings += listing.findings
         indices, volumes, fingerprints = [], [], []
@@ -149,6 +154,18 @@ class Volumes(DataSource):
             masks.append(np.multiply(mask, np.insert(contoured[row], 0, False)[mask], out=mask))
         return VolumeCohort(volumes, masks, contoured, self.spacing, self.window, names)
 
+    def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
+        """Return the positions of the structures with a mask; read cases until all are found."""
+        listing = list_cases(self.path, self.manifest)
+        patterns = self._compile_patterns(listing)
+        names = tuple(patterns)
+        found = np.zeros(len(names), np.bool_)
+        for case in (listing.cases[sample.index] for sample in samples):
+            if not found.all() and (files := find_case_files(case, self._make_finder())):
+                volume = read_case(files, list(patterns.values()), listing.labels)
+                found |= volume.contoured & np.isin(names, case.structures or names)
+        return set(np.flatnonzero(found).tolist())
+
     def _make_finder(self) -> VolumeFinder:
         choice = self.series or SeriesChoice()
         return VolumeFinder(self.broken, self.assume_hu, self.kernels, choice=choice)
@@ -179,6 +196,17 @@ class Volumes(DataSource):
         if problem:
             raise DataError(codes.INVALID_LABEL, problem, where="data.structures", fix=fix)
         return patterns
+
+
+def _check_labels(
+    patterns: Mapping[str, re.Pattern[str]], labels: Collection[str], where: str
+) -> None:
+    """Check that nnU-Net's labels have no structure under a name that its pattern misses."""
+    missing = [
+        name for name, pattern in patterns.items() if not any(map(pattern.fullmatch, labels))
+    ]
+    unused = [name for name in labels if not any(p.fullmatch(name) for p in patterns.values())]
+    check_missing_names(missing, unused, where)
 
 
 def _check_names(case: Case, structures: Sequence[str]) -> None:
