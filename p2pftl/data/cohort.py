@@ -58,6 +58,19 @@ class Sample:
 
 
 @dataclass(frozen=True)
+class Identity:
+    """What a sample is recognised by after its folder has grown or moved. Never leaves its site.
+
+    Attributes:
+        patient: hashes of the names of its patient, the most reliable first; maybe none
+        images: fingerprint of its pixels, or of each of its slices
+    """
+
+    patient: tuple[bytes, ...]
+    images: tuple[bytes, ...]
+
+
+@dataclass(frozen=True)
 class Catalogue:
     """All samples of a data source, without pixels, before they are divided among the twins.
 
@@ -69,6 +82,7 @@ class Catalogue:
         classes_by_twin: twin -> its class names, if the twins have different label sets
         amounts: those of `classes` whose targets are other numbers than 0 and 1
         checksum: of pixels, labels and patients, wherever the files lie; "" if not known
+        identities: one for each sample; may be empty unless it is the catalogue of one site
 
     Raises:
         DataError: E333 if the name of a class or scanner holds control characters
@@ -82,6 +96,7 @@ class Catalogue:
     classes_by_twin: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     amounts: tuple[str, ...] = ()
     checksum: str = ""
+    identities: tuple[Identity, ...] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
         for name in {*self.classes, *(sample.scanner for sample in self.samples)}:
@@ -270,6 +285,8 @@ class DataSource(Protocol):
 @dataclass(frozen=True)
 class SiteSource(DataSource):
     """A data source that one site can use alone, without the data of the others.
+
+    With `at_site` its catalogue has `identities`.
 
     Attributes:
         at_site: whether the files are those of one site only, which may lack classes

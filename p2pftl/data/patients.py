@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Hashable, Iterable, Sequence
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.data.cohort import Sample
+from p2pftl.data.cohort import Identity, Sample
 from p2pftl.data.files import natural_sort_key
 
 MIN_DISTINCT_VALUES = 32  # slices of air or table can be equal in different patients
@@ -26,6 +28,17 @@ def hash_samples(samples: Sequence[Sample], fingerprints: Iterable[bytes]) -> st
         for s, fingerprint in zip(samples, fingerprints, strict=True)
     ]
     return hashlib.sha256(repr(contents).encode()).hexdigest()[:32]
+
+
+def make_identity(names: Iterable[str], fingerprints: Iterable[bytes]) -> Identity:
+    """Return the identity of a sample; empty names of its patient do not count."""
+    texts = [name.encode(errors="surrogatepass") for name in names if name]
+    return Identity(tuple(hashlib.sha256(text).digest() for text in texts), tuple(fingerprints))
+
+
+def name_by_path(file: Path, root: str) -> str:
+    """Return a name for an unnamed patient that stays when the data at `root` are moved."""
+    return os.path.relpath(file, os.path.expanduser(root))
 
 
 def is_distinctive(hu: npt.NDArray[np.float32]) -> bool:

@@ -1,13 +1,37 @@
-"""List the data of one site that does not see the data of the others."""
+"""List and split the data of one site that does not see the data of the others."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+import hmac
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from p2pftl import codes
-from p2pftl.data.cohort import Catalogue, DataSource, SiteSource
+from p2pftl.data.cohort import Catalogue, DataSource, Shard, SiteSource
 from p2pftl.data.findings import Finding
+from p2pftl.data.patients import merge_keys
+from p2pftl.data.split import MIN_TRAINING_IMAGES, check_one_part_each, group_by_patient
 from p2pftl.errors import DataError, ScenarioError
+from p2pftl.terminal_text import format_count
+
+_PARTS = ("train", "val", "test")
+
+
+@dataclass
+class _Group:
+    """Samples that must be in one part, as they share a patient or an image.
+
+    Attributes:
+        rows: their positions in the catalogue
+        draw: keyed hash of their patient, in [0, 1)
+        is_new: whether none of them was in a part before
+    """
+
+    rows: list[int]
+    draw: float
+    part: str
+    is_new: bool
 
 
 def get_declared_classes(source: DataSource) -> tuple[str, ...]:
@@ -56,6 +80,156 @@ def list_site_samples(source: DataSource, seed: int) -> Catalogue:
         note = Finding(codes.TOO_FEW_CLASSES, f"this site has no example of {', '.join(missing)}")
         return replace(catalogue, notes=(*catalogue.notes, str(note)))
     return catalogue
+
+
+def split_site(
+    catalogue: Catalogue, key: bytes, test: float, validation: float, earlier: Mapping[str, str]
+) -> tuple[Shard, dict[str, str]]:
+    """Divide the samples of one site so that what was trained on never gets into the test set.
+
+    A new patient gets a part by a keyed hash, and keeps it. One that would be in two parts goes to
+    training. `Sample.split` counts as in `split_into_shards`.
+
+    Args:
+        catalogue: from `list_site_samples`
+        key: secret of the site
+        test: expected fraction of the patients for the test set
+        validation: expected fraction of the other patients for validation
+        earlier: the record that the last call returned; empty at first
+
+    Returns:
+        The shard, and the record: keyed hash of each patient and image so far -> its part.
+
+    Raises:
+        DataError: E304 (too few patients or images), E306 (a patient in two parts, a trained image
+            marked as test, or the record of another key)
+    """
+    samples, identities = catalogue.samples, catalogue.identities
+    if len(identities) != len(samples):
+        raise ValueError("the catalogue has no identities; use list_site_samples")
+    patients = group_by_patient(samples)
+    check_one_part_each(patients)
+    record = _open_record(earlier, key)
+    images = [[_sign(key, b"image", image) for image in own.images] for own in identities]
+    marks = [
+        [*(_sign(key, b"patient", name) for name in own.patient), *hashes]
+        for own, hashes in zip(identities, images, strict=True)
+    ]
+    parts = [sample.split if sample.split in ("val", "test") else "" for sample in samples]
+    fixed = set(parts) - {""}
+    record |= {
+        m: "val" for own, part in zip(marks, parts, strict=True) if part == "val" for m in own
+    }
+    test, validation = test * ("test" not in fixed), validation * ("val" not in fixed)
+    groups = []
+    for rows in _link_rows([sample.patient for sample in samples], marks, parts):
+        # the least name, not the least draw, which would favour the test set
+        name = min((identities[row].patient or identities[row].images)[0] for row in rows)
+        draw = int(_sign(key, b"draw", name)[:12], 16) / 16**12
+        drawn = (
+            "test" if draw < test else "val" if draw < test + (1 - test) * validation else "train"
+        )
+        known = {record[mark] for row in rows for mark in marks[row] if mark in record}
+        part = next((p for p in _PARTS if (known or {drawn}) == {p} and p not in fixed), "train")
+        groups.append(_Group(rows, draw, part, not known))
+    _fill_parts(groups, test > 0, validation > 0)
+    for group in groups:
+        for row in group.rows:
+            parts[row] = group.part
+            record |= dict.fromkeys(marks[row], group.part)
+    for row, sample in enumerate(samples):
+        if sample.split == "test":
+            record |= {mark: "test" for mark in marks[row] if mark not in record}
+    _check_untrained([images[row] for row, part in enumerate(parts) if part == "test"], record)
+    part_of = {sample.patient: part for sample, part in zip(samples, parts, strict=True)}
+    train, held_out, tested = (
+        tuple(sample for name, own in patients.items() if part_of[name] == part for sample in own)
+        for part in _PARTS
+    )
+    shard = Shard(train, held_out, tested, own_test=tested)
+    _check_sizes(shard, test > 0, bool(earlier))
+    return shard, dict(sorted(record.items()))  # so that the order tells nothing
+
+
+def _sign(key: bytes, purpose: bytes, content: bytes) -> str:
+    return hmac.digest(key, purpose + b" " + content, "sha256")[:16].hex()
+
+
+def _open_record(earlier: Mapping[str, str], key: bytes) -> dict[str, str]:
+    """Return a copy of the record, with an entry that tells whether it is of this key."""
+    proof = _sign(key, b"key", b"")
+    if earlier and proof not in earlier:
+        raise DataError(
+            codes.PATIENT_IDENTITY,
+            "the record of the earlier split was made with another key",
+            where="data",
+            fix="restore the key of the site, or start again without the record and the models",
+        )
+    return {**earlier, proof: "train"}
+
+
+def _link_rows(
+    patients: Sequence[str], marks: Sequence[Sequence[str]], parts: Sequence[str]
+) -> list[list[int]]:
+    """Group the rows that have no part yet and are linked by a patient or a keyed hash."""
+    owners = [patient for patient, own in zip(patients, marks, strict=True) for _ in own]
+    merged = merge_keys(owners, [mark for own in marks for mark in own])
+    roots = dict(zip(owners, merged, strict=True))
+    groups: dict[str, list[int]] = defaultdict(list)
+    for row, patient in enumerate(patients):
+        if not parts[row]:
+            groups[roots[patient]].append(row)
+    return list(groups.values())
+
+
+def _fill_parts(groups: Sequence[_Group], needs_test: bool, needs_validation: bool) -> None:
+    """Move groups so that no part of a small site is too small. Only new ones are held out."""
+    ordered = sorted(groups, key=lambda group: group.draw)
+
+    def count_spare(parts: Collection[str]) -> int:
+        return sum(len(g.rows) for g in ordered if g.part in parts) - MIN_TRAINING_IMAGES
+
+    def release(part: str, others: Collection[str]) -> None:
+        spare = count_spare(others)
+        for group in reversed(ordered):
+            if spare < 0 and group.part == part and (group.is_new or part == "val"):
+                group.part, spare = "train", spare + len(group.rows)
+
+    def hold_out_one(part: str, others: Collection[str]) -> None:
+        spare = count_spare(others)
+        free = [g for g in ordered if g.is_new and g.part in others and len(g.rows) <= spare]
+        if free and all(group.part != part for group in ordered):
+            free[0].part = part
+
+    release("test", ("train", "val"))
+    if needs_test:
+        hold_out_one("test", ("train", "val"))
+    release("val", ("train",))
+    if needs_validation and sum(group.part != "test" for group in ordered) >= 3:
+        hold_out_one("val", ("train",))
+
+
+def _check_untrained(tested: Sequence[Sequence[str]], record: Mapping[str, str]) -> None:
+    """Check that the keyed hashes of the images of each test sample were in no other part."""
+    if count := sum(any(record[image] != "test" for image in own) for own in tested):
+        raise DataError(
+            codes.PATIENT_IDENTITY,
+            f"the test set has {format_count(count, 'image')} of earlier training or validation",
+            where="data",
+            fix="undo the change of the column split or the fold; mark only new patients as test",
+        )
+
+
+def _check_sizes(shard: Shard, needs_test: bool, was_split: bool) -> None:
+    if len(shard.train) < MIN_TRAINING_IMAGES or (needs_test and not shard.test):
+        raise DataError(
+            codes.TOO_FEW_PATIENTS,
+            f"this site has {len(shard.train)} training and {len(shard.test)} test images; at least"
+            f" {MIN_TRAINING_IMAGES} and {int(needs_test)} are needed",
+            where="data",
+            fix="add patients"
+            + "; with data.block add whole blocks, or files that sort last" * was_split,
+        )
 
 
 def _require_site_source(source: DataSource) -> SiteSource:

@@ -341,8 +341,8 @@ def split_into_shards(
         DataError: E304 (too few patients or images), E306 (one patient in two parts), and the
             errors of the split
     """
-    patients = _group_by_patient(catalogue.samples)
-    _check_one_part_each(patients)
+    patients = group_by_patient(catalogue.samples)
+    check_one_part_each(patients)
     by_scanner = split.group_by_scanner(patients) if isinstance(split, ScannerSplit) else None
     if by_scanner:
         strata = {key: group for key, (group, _) in by_scanner.items()}
@@ -520,7 +520,8 @@ def _check_shards(
             )
 
 
-def _check_one_part_each(patients: Patients) -> None:
+def check_one_part_each(patients: Patients) -> None:
+    """Raise E306 if the data source puts one patient in two parts."""
     for samples in patients.values():
         parts = sorted({sample.split for sample in samples})
         if len(parts) > 1:
@@ -574,7 +575,8 @@ def _collect_samples(
     return tuple(sample for key in sorted(keys, key=rank.__getitem__) for sample in patients[key])
 
 
-def _group_by_patient(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
+def group_by_patient(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
+    """Return the samples of each patient, in the order in which the patients first occur."""
     grouped: dict[str, list[Sample]] = defaultdict(list)
     for sample in samples:
         grouped[sample.patient].append(sample)

@@ -57,6 +57,11 @@ def identify_patients(
     return keys, reasons
 
 
+def drop_institution(key: str) -> str:
+    """Return a key of `identify_patients` without what it gains if its id turns up elsewhere."""
+    return key.partition("\0")[0]
+
+
 def _is_for_everybody(patient: str, ids: Collection[str]) -> bool:
     """Return whether a PatientID is the only one of `ids`, or a placeholder."""
     is_numbered = patient.endswith("0") and f"{patient[:-1]}1" in ids  # pseudonyms from 0

@@ -26,7 +26,7 @@ from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Reason, count_reasons, explain_omission, make_empty_error
 from p2pftl.data.kernel_table import BuiltInKernel
-from p2pftl.data.patients import hash_samples, merge_keys, pseudonymize_keys
+from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.slice_geometry import Turn, place_in_square
 from p2pftl.data.sources.dicom import Dicom
@@ -231,6 +231,10 @@ class CocoBoxes(SiteSource):
             unit="grey",
             notes=tuple(map(str, findings)),
             checksum=hash_samples(samples, links),
+            identities=tuple(
+                make_identity([image.lasting_name], [link])
+                for image, link in zip(images, links, strict=True)
+            ),
         )
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
@@ -376,6 +380,11 @@ class _CocoImage:
     patient: str
     edges: list[tuple[float, float, float, float]]
     kinds: list[int]
+
+    @property
+    def lasting_name(self) -> str:
+        """Name of the patient that does not depend on the other images."""
+        return self.file if self.patient == f"image {self.index}" else self.patient
 
     def add_box(self, box: Sequence[float], kind: int | None) -> None:
         """Add a box (left, top, width, height), unless `kind` is None."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
@@ -19,7 +19,7 @@ from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Window, stack_targets
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
-from p2pftl.data.dicom.patient_ids import SHARED_ID, identify_patients
+from p2pftl.data.dicom.patient_ids import SHARED_ID, drop_institution, identify_patients
 from p2pftl.data.dicom.pixels import PADDING_HU, read_hounsfield
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_file import open_slices
@@ -37,6 +37,7 @@ from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.manifest import Manifest, check_has_table, find_amounts, read_manifest
 from p2pftl.data.patients import (
     hash_samples,
+    make_identity,
     merge_keys,
     pseudonymize_keys,
 )
@@ -127,17 +128,21 @@ class Dicom(SiteSource):
         if not slices:
             raise make_empty_error("CT slice", reader.omissions, self.path)
         names, findings = self._unify_labels(label, names, slices)
-        patients, guesses = _find_patients(slices, manifest)
-        kept = _drop_copies(slices, names, patients, reader.slice_omissions)
-        patients = pseudonymize_keys(merge_keys(patients, [s.fingerprint for s in slices]))
+        keys, guesses = _find_patients(slices, manifest)
+        kept = _drop_copies(slices, names, keys, reader.slice_omissions)
+        patients = pseudonymize_keys(merge_keys(keys, [s.fingerprint for s in slices]))
         kept.sort(key=lambda k: (patients[k], *_slice_sort_key(slices[k].header)))
         slices = [slices[k] for k in kept]
         catalogue = self._build_catalogue(
             label, slices, [names[k] for k in kept], [patients[k] for k in kept]
         )
+        identities = tuple(  # blocks divide a patient on purpose
+            make_identity([] if self.block else [drop_institution(keys[k])], [entry.fingerprint])
+            for k, entry in zip(kept, slices, strict=True)
+        )
         changes = [reason for entry in slices for reason in self._explain_slice(entry)]
         return Survey(
-            catalogue,
+            replace(catalogue, identities=identities),
             (
                 *count_reasons(reader.file_omissions, file_count, "files"),
                 *count_reasons([*reader.slice_omissions, *guesses], slice_count, "slices"),

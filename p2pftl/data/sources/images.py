@@ -35,7 +35,13 @@ from p2pftl.data.findings import (
     make_empty_error,
 )
 from p2pftl.data.manifest import ManifestRow, check_has_table, find_amounts, read_manifest
-from p2pftl.data.patients import hash_samples, merge_keys, pseudonymize_keys
+from p2pftl.data.patients import (
+    hash_samples,
+    make_identity,
+    merge_keys,
+    name_by_path,
+    pseudonymize_keys,
+)
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.image_file import (
     FILE_CAP,
@@ -117,12 +123,14 @@ class Images(SiteSource):
             )
         check_has_table(self.targets, self.manifest)
         omissions: list[Reason] = []
+        lines: dict[str, Path] = {}
         if self.manifest:
             manifest = read_manifest(self.manifest, self.path, self.targets, at_site=self.at_site)
             listed, findings = (
                 _list_table_images(manifest.rows, omissions, self.broken),
                 manifest.findings,
             )
+            lines = {row.where: row.file for row in manifest.rows}
             omissions += [_NOT_IN_TABLE] * self._count_unlisted(listed)
         else:
             listed, findings = self._list_class_folders(root, omissions), ()
@@ -157,7 +165,19 @@ class Images(SiteSource):
         )
         amounts = find_amounts(self.targets, rows)
         checksum = hash_samples(samples, [image.fingerprint for image in facts])
-        catalogue = Catalogue(samples, classes, False, "grey", amounts=amounts, checksum=checksum)
+        identities = tuple(
+            make_identity([_name_patient(row, lines, root)], [image.fingerprint])
+            for row, image in zip(rows, facts, strict=True)
+        )
+        catalogue = Catalogue(
+            samples,
+            classes,
+            False,
+            "grey",
+            amounts=amounts,
+            checksum=checksum,
+            identities=identities,
+        )
         return Survey(catalogue, findings)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
@@ -285,6 +305,17 @@ def explain_images(facts: Sequence[ImageFacts], not_square: Reason) -> Iterator[
             yield not_square
     for _ in range(len(facts) - len({image.fingerprint for image in facts})):
         yield Reason(codes.DUPLICATE_IMAGE, "are copies of others, and count as the same patient")
+
+
+def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str:
+    """Return a name of the patient of an image that does not depend on the other images.
+
+    Args:
+        lines: place of each line of the table -> its file or folder
+    """
+    if row.patient in lines:  # the line names a folder, and no patient
+        return name_by_path(lines[row.patient], root)
+    return row.patient or name_by_path(row.file, root)
 
 
 def _join_patients(

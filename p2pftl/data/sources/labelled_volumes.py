@@ -18,7 +18,7 @@ from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.findings import Finding, Reason, make_empty_error
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.manifest import ManifestRow, find_amounts, read_manifest
-from p2pftl.data.patients import hash_samples, pseudonymize_keys
+from p2pftl.data.patients import hash_samples, name_by_path, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.volumes import Spacing
 from p2pftl.data.volumes.grid import (
@@ -31,7 +31,13 @@ from p2pftl.data.volumes.grid import (
     shift_affine,
 )
 from p2pftl.data.volumes.nifti import require_volume_readers
-from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFiles, VolumeFinder, identify_files
+from p2pftl.data.volumes.volume_finder import (
+    NIFTI,
+    VolumeFiles,
+    VolumeFinder,
+    identify_files,
+    identify_volumes,
+)
 from p2pftl.errors import DataError
 
 AIR_HU = -500.0  # what is darker does not count for where the patient lies
@@ -132,7 +138,10 @@ class LabelledVolumes(SiteSource):
             )
         keys = [row.patient or row.where for row in rows]
         are_named = bool(rows[0].patient)
-        keys = finder.group_patients(files, [v.fingerprints for v in volumes], keys, are_named)
+        hashes = [v.fingerprints for v in volumes]
+        keys = finder.group_patients(files, hashes, keys, are_named)
+        names = [row.patient or name_by_path(row.file, self.path or self.manifest) for row in rows]
+        identities = identify_volumes(files, hashes, names, are_named)
         finder.check_offset(files, self.window[0] - self.window[1] / 2)
         samples = tuple(
             Sample(
@@ -143,7 +152,16 @@ class LabelledVolumes(SiteSource):
         amounts = find_amounts(self.targets, rows)
         checksum = hash_samples(samples, [b"".join(v.fingerprints) for v in volumes])
         notes = finder.list_notes()
-        return Catalogue(samples, classes, False, "HU", notes, amounts=amounts, checksum=checksum)
+        return Catalogue(
+            samples,
+            classes,
+            False,
+            "HU",
+            notes,
+            amounts=amounts,
+            checksum=checksum,
+            identities=identities,
+        )
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read the volumes as [N, slices, size, size] int16 HU, memory-mapped if they are large.

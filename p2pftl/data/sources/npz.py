@@ -6,7 +6,7 @@ import zipfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import IO, Annotated, TypeVar
@@ -17,8 +17,10 @@ from annotated_types import Interval
 from numpy.lib import format as npy
 
 from p2pftl import codes
-from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource
+from p2pftl.data.cohort import Catalogue, Cohort, Identity, Sample, SiteSource
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
+from p2pftl.data.findings import Reason, count_reasons
+from p2pftl.data.patients import hash_pixels
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
 
@@ -31,6 +33,7 @@ COUNT_CAP = 5_000_000  # images in one part
 # bytes of a member's local header before the lengths of its name and of its extra field
 # (APPNOTE.TXT, 4.3.7)
 _NAME_LENGTHS_OFFSET = 26
+_TEST_COPY = Reason(codes.DUPLICATE_IMAGE, "left out: test images that another part has too")
 _LUMA = np.array([299, 587, 114], np.float32) / 1000  # ITU-R 601-2, as Pillow's "L"
 
 
@@ -88,7 +91,26 @@ class Npz(SiteSource):
                 Sample(self.path, i, int(label), f"{part}-{i:07d}", split=part)
                 for i, label in enumerate(labels[part])
             ]
-        return Catalogue(tuple(samples), names, False, "grey")
+        catalogue = Catalogue(tuple(samples), names, False, "grey")
+        return self._identify_samples(catalogue) if self.at_site else catalogue
+
+    def _identify_samples(self, catalogue: Catalogue) -> Catalogue:
+        """Add identities, which takes all pixels, and leave out test images that are copies."""
+        hashes: dict[Sample, bytes] = {}
+        with _NpzArchive(self.path) as archive:
+            for part in ARCHIVE_PARTS:
+                rows = [sample for sample in catalogue.samples if sample.split == part]
+                for index, image in archive.rows(part, range(len(rows))) if rows else ():
+                    hashes[rows[index]] = hash_pixels(image)
+        trained = {own for sample, own in hashes.items() if sample.split != "test"}
+        kept = {s: own for s, own in hashes.items() if s.split != "test" or own not in trained}
+        notes = count_reasons([_TEST_COPY] * (len(hashes) - len(kept)), len(hashes), "images")
+        return replace(
+            catalogue,
+            samples=tuple(kept),
+            notes=tuple(map(str, notes)),
+            identities=tuple(Identity((), (own,)) for own in kept.values()),
+        )
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read pixels as [N, size, size] uint8, in the order of `samples`.

@@ -16,14 +16,14 @@ from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.findings import Finding, make_empty_error
 from p2pftl.data.kernel_table import BuiltInKernel
-from p2pftl.data.patients import hash_samples, pseudonymize_keys
+from p2pftl.data.patients import hash_samples, name_by_path, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.case_reader import find_case_files, read_case
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, list_cases
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.data.volumes.grid import choose_grid, find_box, resample, shift_affine
 from p2pftl.data.volumes.nifti import require_volume_readers
-from p2pftl.data.volumes.volume_finder import VolumeFinder
+from p2pftl.data.volumes.volume_finder import VolumeFinder, identify_volumes
 from p2pftl.errors import DataError, suggest_name
 
 Spacing = Annotated[float, Interval(ge=0.1, le=50)]
@@ -104,6 +104,9 @@ class Volumes(SiteSource):
             )
         cases = [listing.cases[index] for index in indices]
         keys = [case.patient for case in cases]
+        paths = [name_by_path(case.image, self.path) for case in cases]
+        names = keys if listing.names_patients else paths
+        identities = identify_volumes(volumes, fingerprints, names, listing.names_patients)
         keys = finder.group_patients(volumes, fingerprints, keys, listing.names_patients)
         finder.check_offset(volumes, self.window[0] - self.window[1] / 2)
         samples = tuple(
@@ -113,7 +116,15 @@ class Volumes(SiteSource):
             )
         )
         checksum = hash_samples(samples, map(b"".join, fingerprints))
-        return Catalogue(samples, structures, False, "HU", finder.list_notes(), checksum=checksum)
+        return Catalogue(
+            samples,
+            structures,
+            False,
+            "HU",
+            finder.list_notes(),
+            checksum=checksum,
+            identities=identities,
+        )
 
     def read(  # type: ignore[override]
         self, samples: Sequence[Sample]

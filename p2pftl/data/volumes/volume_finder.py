@@ -11,6 +11,7 @@ from pathlib import Path
 
 from p2pftl import codes
 from p2pftl.data.archives import explain_other_file, find_archive, stamp_file, unfold_archives
+from p2pftl.data.cohort import Identity
 from p2pftl.data.dicom.folder import (
     FolderReader,
     ListedFile,
@@ -19,11 +20,11 @@ from p2pftl.data.dicom.folder import (
     group_by_series,
     inspect_pixels,
 )
-from p2pftl.data.dicom.patient_ids import identify_patients
+from p2pftl.data.dicom.patient_ids import drop_institution, identify_patients
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.files import check_regular_file, list_files, translate_os_error
 from p2pftl.data.findings import Finding, NotASliceError, Reason, count_reasons, explain_omission
-from p2pftl.data.patients import merge_keys
+from p2pftl.data.patients import make_identity, merge_keys
 from p2pftl.data.volumes.dicom_series import (
     FileKind,
     find_series_fault,
@@ -188,11 +189,8 @@ class VolumeFinder(FolderReader):
             keys: patient of each volume, as its folder or the table says
             are_named: whether the table names the patients, so that PatientID does not count
         """
-        series = [k for k, volume in enumerate(volumes) if volume.slices and not are_named]
-        headers = [volumes[k].slices[0].header for k in series]
-        patients, guesses = identify_patients(headers, [""] * len(series))
-        links = dict(zip(series, patients, strict=True))
-        keys = merge_keys(keys, [links.get(k) for k in range(len(volumes))])
+        links, guesses = _find_dicom_patients(volumes, are_named)
+        keys = merge_keys(keys, links)
         owners = [key for key, own in zip(keys, fingerprints, strict=True) for _ in own]
         merged = merge_keys(owners, [link for own in fingerprints for link in own])
         roots = dict(zip(owners, merged, strict=True))
@@ -245,6 +243,35 @@ class VolumeFinder(FolderReader):
             else:
                 volumes.append(ordered)
         return volumes
+
+
+def identify_volumes(
+    volumes: Sequence[VolumeFiles],
+    fingerprints: Sequence[Sequence[bytes]],
+    names: Sequence[str],
+    are_named: bool,
+) -> tuple[Identity, ...]:
+    """Return the identity of each volume; see `VolumeFinder.group_patients`.
+
+    Args:
+        names: patient of each volume, in words that do not depend on the other volumes
+    """
+    links, _ = _find_dicom_patients(volumes, are_named)
+    return tuple(
+        make_identity([link and f"DICOM {drop_institution(link)}", name], own)
+        for link, name, own in zip(links, names, fingerprints, strict=True)
+    )
+
+
+def _find_dicom_patients(
+    volumes: Sequence[VolumeFiles], are_named: bool
+) -> tuple[list[str], list[Reason]]:
+    """Return the patient of each volume by its headers or else "", and what was guessed."""
+    series = [k for k, volume in enumerate(volumes) if volume.slices and not are_named]
+    headers = [volumes[k].slices[0].header for k in series]
+    patients, guesses = identify_patients(headers, [""] * len(series))
+    links = dict(zip(series, patients, strict=True))
+    return [links.get(k, "") for k in range(len(volumes))], guesses
 
 
 def identify_files(path: Path, where: str) -> dict[Path, FileKind]:
