@@ -10,7 +10,7 @@ OUT ?=
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup run test test-all seeds-quick simulate check guard bench bench-full docs dist clean
+.PHONY: setup run test test-all test-live seeds-quick simulate check guard bench bench-full docs dist clean
 
 setup: $(DEV)
 
@@ -36,7 +36,13 @@ test-all: $(VENV)/docs-ready seeds-quick
 	$(INSTALL) --editable '.[mlflow,wandb]'
 	@# dp-accounting asks for an older attrs than ours, and works with ours
 	$(INSTALL) --no-deps dp-accounting dm-tree
-	$(BIN)/python -m pytest -m 'slow or not slow'
+	$(BIN)/python -m pytest -m 'not live'
+
+test-live:
+	@test "$$(id -u)" = 0 && (for tool in ip nft tc tinyproxy; do command -v $$tool || exit; done) >/dev/null \
+		|| { echo "make test-live needs root and the Debian packages iproute2, nftables and tinyproxy-bin" >&2; exit 1; }
+	@$(MAKE) --no-print-directory --silent $(DEV)
+	$(BIN)/python -m pytest -m live
 
 seeds-quick: $(READY)
 	$(BIN)/python docs/figures.py

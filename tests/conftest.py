@@ -38,7 +38,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """With several processes a file stays with one, and all that start Ray with the same, first
     because they take longest.
     """
-    skips_slow = config.option.markexpr == "not slow"
+    skips_slow = config.option.markexpr == "not slow and not live"
     selected = (item for item in items if not (skips_slow and item.get_closest_marker("slow")))
     on_ray = {item.path for item in selected if item.get_closest_marker("ray")}
     items.sort(key=lambda item: item.path not in on_ray)
