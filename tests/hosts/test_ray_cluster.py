@@ -1,0 +1,107 @@
+"""The commands of docs/cluster.md, on hosts that share one folder and no home."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.hosts.namespaces import Host, Network
+from tests.runs import ROOT, Ran, here, write_scenario
+
+pytestmark = pytest.mark.live
+
+PAGE = (ROOT / "docs" / "cluster.md").read_text(encoding="utf-8")
+# the first block of the page: pairs of a command and the comment that says where it is run
+COMMANDS = re.findall(r"^(\S.*?) +# (.*)$", PAGE.split("```")[1], re.MULTILINE)
+SCENARIO = {
+    "seed": 3,
+    "rounds": 2,
+    "topology": {"use": "complete", "twins": 2},
+    "data": {"use": "synthetic_ct", "patients": 16, "slices": 1, "size": 128},
+    "training": {"batch": 4, "steps": 1},
+}
+
+
+@dataclass
+class Cluster:
+    """Hosts, the folder that stands for /shared, and the token that stands for SECRET."""
+
+    net: Network
+    shared: Path
+    token: str = ""
+
+    def shell(self, host: Host, command: str, cwd: Path | None = None) -> tuple[int, str]:
+        """Run a command after those for every machine, and return its exit code and output."""
+        script = "\n".join([*find_commands("on every machine"), command])
+        script = script.replace("/shared", str(self.shared)).replace("SECRET", self.token)
+        hide = [other.home for other in self.net.hosts.values() if other is not host]
+        if host.name == "worker":
+            hide.append(self.shared / "only-head")
+        log = host.home / f"{secrets.token_hex(4)}.log"  # no pipe: Ray's daemons would hold it
+        code = host.start(["bash", "-ec", script], log=log, hide=hide, cwd=cwd).wait(240)
+        return code, log.read_text()
+
+    def run(self, name: str, out: str, options: str = "") -> Ran:
+        """Run the scenario as the page says, on the host `name`, and with `out` for --out."""
+        (command,) = find_commands("on any of them")
+        command = re.sub(r"--out \S+", f"--out {out} {options}", command)
+        code, text = self.shell(self.net.hosts[name], command, self.shared)
+        return Ran(code, text, "", self.shared / out.removeprefix("/shared/"))
+
+    def locate_twins(self) -> set[str]:
+        """Return the addresses of the hosts that had an actor of a twin in the last run."""
+        nodes, actors = (
+            json.loads(self.shell(self.net.hosts["head"], f"ray list {kind} --format json")[1])
+            for kind in ("nodes", "actors")
+        )
+        addresses = {node["node_id"]: node["node_ip"] for node in nodes}
+        twins = [actor for actor in actors if actor["name"].startswith("ct-")]
+        last = max(twin["job_id"] for twin in twins)
+        return {addresses[twin["node_id"]] for twin in twins if twin["job_id"] == last}
+
+
+def find_commands(place: str) -> list[str]:
+    return [command for command, comment in COMMANDS if comment.startswith(place)]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Network() as net:
+        made = Cluster(net, tmp_path_factory.mktemp("shared"))
+        head, worker = net.add_host("head", "10.0.0.5"), net.add_host("worker")
+        (made.shared / "only-head").mkdir()
+        write_scenario(made.shared, SCENARIO)
+        for host in head, worker:  # each earlier `p2pftl run` without --address leaves such a file
+            (host.home / ".ray").mkdir()
+            (host.home / ".ray" / "auth_token").write_text(secrets.token_hex(32))
+        for command in find_commands("once"):
+            made.token = head.run(["bash", "-ec", command]).stdout.strip()
+        for host, place in (head, "on one machine"), (worker, "on each further one"):
+            (command,) = find_commands(place)
+            code, text = made.shell(host, command)
+            assert code == 0, text
+        yield made
+
+
+@pytest.fixture(scope="module")
+def local_digest(tmp_path_factory: pytest.TempPathFactory) -> str:
+    folder = tmp_path_factory.mktemp("local")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("P2PFTL_CACHE", str(folder / "cache"))
+        return here(write_scenario(folder, SCENARIO), out=folder / "run").digest
+
+
+@pytest.mark.parametrize("driver", ["head", "worker"])
+def test_the_commands_of_the_page_give_the_digest_of_a_local_run(
+    cluster: Cluster, local_digest: str, driver: str
+) -> None:
+    ran = cluster.run(driver, f"/shared/runs/{driver}")
+    assert ran.code == 0, ran.out
+    assert ran.digest == local_digest
+    assert cluster.locate_twins() == {"10.0.0.5", cluster.net.hosts["worker"].address}
