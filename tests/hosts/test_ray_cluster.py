@@ -105,3 +105,11 @@ def test_the_commands_of_the_page_give_the_digest_of_a_local_run(
     assert ran.code == 0, ran.out
     assert ran.digest == local_digest
     assert cluster.locate_twins() == {"10.0.0.5", cluster.net.hosts["worker"].address}
+
+
+def test_a_relative_run_folder_is_the_same_for_all_hosts(cluster: Cluster) -> None:
+    first = cluster.run("worker", "relative", "--set rounds=3")
+    assert first.code == 0, first.out
+    second = cluster.run("head", "relative", "--resume --set rounds=4")
+    assert second.code == 0, second.out
+    assert "continuing after round" in second.out

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -152,6 +153,8 @@ class RayExecutor:
         self._run += 1
         self._orders, self._reports, self._moved = {}, [], []
         self._in_flight, self._delivered_early, self._replacements = {}, set(), {}
+        if checkpoint is not None:  # an actor works in the folder where Ray was started
+            checkpoint = replace(checkpoint, folder=checkpoint.folder.absolute())
         worker_groups = split_by_data_location(worker_groups, self.cluster.machines())
         build_participant, self._private_keys = split_private_keys(build_participant)
         self.notice(f"starting {format_count(len(worker_groups), 'actor')}")
@@ -381,6 +384,7 @@ class RayExecutor:
                 self._reports.append(MessageDelivered(receiver, envelope_id))
 
     def save_checkpoint(self, folder: Path) -> dict[str, str]:
+        folder = folder.absolute()  # an actor works in the folder where Ray was started
         numbers = sorted(set(self._actor_numbers.values()))
         refs = [
             self._actors[number].actor.save_checkpoint.remote(folder / f"worker-{count}.state")
