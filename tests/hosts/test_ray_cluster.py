@@ -113,3 +113,10 @@ def test_a_relative_run_folder_is_the_same_for_all_hosts(cluster: Cluster) -> No
     second = cluster.run("head", "relative", "--resume --set rounds=4")
     assert second.code == 0, second.out
     assert "continuing after round" in second.out
+
+
+def test_a_driver_outside_the_cluster_is_told_to_join(cluster: Cluster) -> None:
+    cluster.net.add_host("laptop")
+    ran = cluster.run("laptop", "/shared/runs/laptop")
+    assert ran.code == 2, ran.out
+    assert re.search(r"^E604 .*ray start --address=10\.0\.0\.5:6379", ran.out, re.MULTILINE)

@@ -92,6 +92,14 @@ class RayCluster:
             raise
         except Exception as error:
             self.stop()
+            # `check_address` has reached the head, so Ray misses its own node on this machine
+            if isinstance(error, ConnectionError) and self.address and "://" not in self.address:
+                raise UsageError(
+                    codes.NO_RAY_CLUSTER,
+                    f"cannot connect to the Ray cluster at {self.address} from this machine",
+                    fix="run this on a machine of the cluster, or join it first:"
+                    f" ray start --address={self.address}",
+                ) from error
             problem = f"no Ray cluster at {self.address or 'this machine'} ({type(error).__name__})"
             raise UsageError(
                 codes.NO_RAY_CLUSTER, problem, fix="check --address, or use --executor local"
