@@ -9,7 +9,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
 import pytest
+from PIL import Image
 
 from tests.hosts.namespaces import Host, Network
 from tests.runs import ROOT, Ran, here, write_scenario
@@ -120,3 +122,18 @@ def test_a_driver_outside_the_cluster_is_told_to_join(cluster: Cluster) -> None:
     ran = cluster.run("laptop", "/shared/runs/laptop")
     assert ran.code == 2, ran.out
     assert re.search(r"^E604 .*ray start --address=10\.0\.0\.5:6379", ran.out, re.MULTILINE)
+
+
+def test_images_that_the_worker_cannot_see_point_to_live_mode(cluster: Cluster) -> None:
+    images = np.random.default_rng(0).integers(0, 256, (40, 32, 32), np.uint8)
+    for number, image in enumerate(images):
+        folder = cluster.shared / "only-head" / "ab"[number % 2]
+        folder.mkdir(exist_ok=True)
+        Image.fromarray(image).save(folder / f"{number}.png")
+    data = "--set 'data={use: images, path: only-head, size: 32}'"
+    ran = cluster.run("head", "/shared/runs/hidden", data)
+    assert ran.code == 2, ran.out
+    (line,) = re.findall(r"^E301 .*", ran.out, re.MULTILINE)
+    assert cluster.net.hosts["worker"].address in line
+    assert "all images" in line
+    assert "docs/live.md" in line

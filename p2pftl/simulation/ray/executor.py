@@ -290,8 +290,9 @@ class RayExecutor:
             ):
                 raise
             fix = (
-                "give every machine the data at the same path, or start Ray where they lie with"
-                f""" --resources '{{"{names[0]}": 1}}'"""
+                "every machine must see all images at the same path (synthetic CT: set P2PFTL_CACHE"
+                " to a shared folder); hospitals that each hold their own data use live mode"
+                " (docs/live.md)"
             )
             raise type(error)(
                 error.code, f"{error.problem} on the machine {address}", where=error.where, fix=fix

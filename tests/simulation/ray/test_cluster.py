@@ -126,7 +126,7 @@ def test_studies_that_are_not_there_are_one_error_that_names_the_machine(
 ) -> None:
     with pytest.raises(
         DataError,
-        match=r"E301 .*ct-03, ct-04: .* \d+\.\d+\.\d+\.\d+; .*--resources",
+        match=r"E301 .*ct-03, ct-04: .* \d+\.\d+\.\d+\.\d+; .*live mode",
     ) as caught:
         executor.start(Elsewhere(toy(SIX)), PAIRS, CheckpointStore(tmp_path))  # type: ignore[arg-type]
     assert "DOE" not in str(caught.value)
