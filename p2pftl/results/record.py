@@ -119,9 +119,7 @@ class EventRecorder:
 
     def _write(self, event: Event, wall: float) -> None:
         packed = events.pack_event(event)
-        # pack_event returns the msgpack array [kind, fields], whose first byte 0x92 means "array of
-        # 2 items". 0x93 makes it an array of 3.
-        line = b"\x93" + msgpack.packb(round(wall, 4)) + packed[1:]
+        line = add_wall_time(packed, wall)
         try:
             self._file.write(line)
             self._file.flush()
@@ -177,6 +175,14 @@ class EventRecorder:
         trace: TracebackType | None,
     ) -> None:
         self.close()
+
+
+def add_wall_time(packed: bytes, wall: float) -> bytes:
+    """Return the entry of the event file for the result of `pack_event`."""
+    # pack_event returns the msgpack array [kind, fields], whose first byte 0x92 means "array of
+    # 2 items". 0x93 makes it an array of 3.
+    line: bytes = b"\x93" + msgpack.packb(round(wall, 4)) + packed[1:]
+    return line
 
 
 def has_recorded(path: Path, size: int, checksum: int) -> bool:

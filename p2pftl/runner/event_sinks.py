@@ -13,36 +13,21 @@ from p2pftl.results.record import EventRecorder
 EventSink = Callable[[Event], None]
 
 
-class EventDispatcher:
+class SinkGroup:
     """Passes each event to all sinks.
 
     A sink that raises an exception gets no more events, and the run continues.
-
-    Args:
-        recorder: gets each event first; its errors end the run
-        sinks: all others
 
     Attributes:
         failed_sinks: one text for each sink that failed
     """
 
-    def __init__(self, recorder: EventRecorder, sinks: Sequence[EventSink]) -> None:
-        self.recorder, self.sinks = recorder, list(sinks)
+    def __init__(self, sinks: Sequence[EventSink]) -> None:
+        self.sinks = list(sinks)
         self.failed_sinks: list[str] = []
 
-    def __call__(self, event: Event) -> None:
-        self.recorder(event)
-        self._send_to_sinks(event)
-
-    def replay(self, event: Event, wall: float) -> None:
-        """Pass on an event of a run that continues, recorded at `wall` seconds of the run.
-
-        A sink with a method `replay` takes it there.
-        """
-        self.recorder.copy_event(event, wall)
-        self._send_to_sinks(event, replayed=True)
-
-    def _send_to_sinks(self, event: Event, *, replayed: bool = False) -> None:
+    def send(self, event: Event, *, replayed: bool = False) -> None:
+        """Pass on an event. A sink with a method `replay` takes a `replayed` one there."""
         for sink in list(self.sinks):
             self._send_event(sink, getattr(sink, "replay", sink) if replayed else sink, event)
 
@@ -55,6 +40,23 @@ class EventDispatcher:
             self.failed_sinks.append(
                 f"{name} stopped: {type(error).__name__} at {locate_error(error)}"
             )
+
+
+class EventDispatcher(SinkGroup):
+    """Passes each event to a recorder, whose errors end the run, and then to the sinks."""
+
+    def __init__(self, recorder: EventRecorder, sinks: Sequence[EventSink]) -> None:
+        super().__init__(sinks)
+        self.recorder = recorder
+
+    def __call__(self, event: Event) -> None:
+        self.recorder(event)
+        self.send(event)
+
+    def replay(self, event: Event, wall: float) -> None:
+        """Pass on an event of a run that continues, recorded at `wall` seconds of the run."""
+        self.recorder.copy_event(event, wall)
+        self.send(event, replayed=True)
 
 
 class OpenedSink:

@@ -20,7 +20,7 @@ from p2pftl.results.formatting import format_bytes
 from p2pftl.runner.model_card import encode_card
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
-from p2pftl.simulation.interfaces import Executor
+from p2pftl.simulation.interfaces import ModelSource
 from p2pftl.strategies.knowledge.policies import (
     CONTROL_PREFIX,
     EXPERTS_PREFIX,
@@ -42,7 +42,7 @@ BEST_FOLDER = "best"
 def save_final_models(
     plan: Plan,
     living: Collection[str],
-    executor: Executor,
+    executor: ModelSource,
     folder: Path,
     cards: Mapping[str, Mapping[str, Any]],
     constants: Mapping[str, Vector],

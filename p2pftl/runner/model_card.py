@@ -50,7 +50,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, Any]]:
         "caveats": _list_caveats(plan),
     }
     inputs, held_out, cards = _describe_inputs(plan), plan.held_out_twins, {}
-    for twin in plan.topology.names:
+    for twin in plan.shards:
         classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
         classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
         classes = scenario.task.list_output_classes(classes, trains=twin not in held_out)

@@ -101,7 +101,7 @@ def run_scenario(
         if is_complete(out, scenario):
             hint = "; after an early stop, --set stop=null does" if scenario.stop else ""
             print_text(f"the run in {out} is done; --set rounds=N gives it more rounds{hint}")
-            return _repeat_status(out)
+            return repeat_status(out)
     folder = RunFolder(out, scenario.name, force=force, resume=resume)
     hint = f"continue with: p2pftl run --resume {shlex.quote(str(folder.path))}"
     with (
@@ -250,7 +250,7 @@ class _ScenarioRun:
                 federation = self.federation or build_federation(self.scenario)
                 _check_key_files(federation)  # before the data, which may take long
             outcome, local_baseline = self._run_passes(self._make_plan(federation))
-        return _write_run_report(
+        return finish_run(
             self.folder.path,
             outcome,
             local_baseline,
@@ -421,7 +421,7 @@ def _start_executor(
     return executor, executor.cores
 
 
-def _write_run_report(
+def finish_run(
     folder: Path,
     outcome: PassOutcome,
     local_baseline: PassOutcome | None,
@@ -434,6 +434,25 @@ def _write_run_report(
     Raises:
         Exception: what stopped the run
     """
+    try:
+        document, page = write_results(folder, outcome, local_baseline, executor_name, wall_seconds)
+    except (OSError, P2pftlError) as error:
+        raise outcome.error or error from None
+    for line in _format_closing_lines(document, page, outcome):
+        print_text(f"{line_prefix}{line}")
+    if outcome.error is not None:
+        raise outcome.error
+    return DEGRADED if outcome.status == "degraded" else DONE
+
+
+def write_results(
+    folder: Path,
+    outcome: PassOutcome,
+    local_baseline: PassOutcome | None,
+    executor_name: str,
+    wall_seconds: float,
+) -> tuple[dict[str, Any], Path]:
+    """Write summary and report; return the content of the one and the path of the other."""
     from p2pftl.report.pages import run_report
 
     document = outcome.summary.to_dict(
@@ -445,16 +464,8 @@ def _write_run_report(
         local_baseline=local_baseline.summary if local_baseline else None,
         reasons=outcome.reasons,
     )
-    try:
-        summary.write_summary(document, folder / summary.SUMMARY_FILE)
-        page = run_report.write_run_report(folder)
-    except (OSError, P2pftlError) as error:
-        raise outcome.error or error from None
-    for line in _format_closing_lines(document, page, outcome):
-        print_text(f"{line_prefix}{line}")
-    if outcome.error is not None:
-        raise outcome.error
-    return DEGRADED if outcome.status == "degraded" else DONE
+    summary.write_summary(document, folder / summary.SUMMARY_FILE)
+    return document, run_report.write_run_report(folder)
 
 
 def _format_closing_lines(
@@ -501,7 +512,7 @@ def _describe_recoveries(folder: Path, outcome: PassOutcome) -> list[str]:
     return [recovery.describe() for recovery in list_recoveries(past)]
 
 
-def _repeat_status(folder: Path) -> int:
+def repeat_status(folder: Path) -> int:
     """Return the exit code with which a complete run ended, and say why if it was degraded."""
     document = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
     if document["status"] == "done":

@@ -33,6 +33,7 @@ TWINS_FOLDER = device_logs.TWINS_FOLDER
 SOURCE_FOLDER = run_report.SOURCE_FOLDER
 START_WEIGHTS_FOLDER = "start"
 PRIVACY_FOLDER = "privacy"
+NODES_FOLDER = "nodes"  # of a rehearsal
 LOCK_FILE = ".lock"
 SINKS_FOLDER = "sinks"
 KEEP_SUFFIX = ".keep"  # such a file in SINKS_FOLDER stays when the run continues
@@ -48,6 +49,7 @@ RUN_SUBFOLDERS = (
     CODE_FOLDER,
     SINKS_FOLDER,
     PRIVACY_FOLDER,
+    NODES_FOLDER,
 )
 
 

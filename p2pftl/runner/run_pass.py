@@ -102,7 +102,7 @@ class RunPass:
         scenario = self.plan.scenario
         point = find_resume_point(self.folder, scenario) if self.resume else None
         run_summary = summary.RunSummary()
-        flaws = _RunFlaws(self.plan, run_summary.last_state)
+        flaws = RunFlaws(self.plan, run_summary.last_state)
         saver = RunSaver(
             self.folder,
             scenario.rounds,
@@ -156,7 +156,7 @@ class RunPass:
         outcome.notes += dispatch.failed_sinks
         if saver.problem:
             outcome.notes.append(f"the last checkpoint could not be saved: {saver.problem}")
-        outcome.reasons = _summarize_reasons(flaws.list_reasons(), outcome.error)
+        outcome.reasons = summarize_reasons(flaws.list_reasons(), outcome.error)
         return outcome
 
     def _start_participants(self, point: ResumePoint | None, saver: RunSaver) -> Conductor:
@@ -197,7 +197,7 @@ class RunPass:
         dispatch: EventDispatcher,
         saver: RunSaver,
         early_stopping: EarlyStopping | None,
-        flaws: _RunFlaws,
+        flaws: RunFlaws,
     ) -> float | None:
         """Run to the end, save the run now and then, and the models at the end.
 
@@ -252,7 +252,7 @@ class RunPass:
         )
 
 
-class _RunFlaws:
+class RunFlaws:
     """Collects what makes a run degraded.
 
     Attributes:
@@ -278,7 +278,9 @@ class _RunFlaws:
         )
         self._skips = RoundCheck(list_attackers(scenario.attacks))
         self.state = state
-        self.sinks: list[EventSink] = [self._diverged, self._exchange, self._doubts, self._skips]
+        self.sinks: list[EventSink] = [self._diverged, self._exchange, self._doubts]
+        if not scenario.at_site:  # a site does not see every round of the others
+            self.sinks.append(self._skips)
         self.conductor: Conductor | None = None
 
     def list_reasons(self) -> list[str]:
@@ -292,7 +294,7 @@ class _RunFlaws:
         return RunFinished(t=self.state.now, status="degraded" if self.list_reasons() else "done")
 
 
-def _summarize_reasons(losses: Sequence[str], error: Exception | None) -> list[str]:
+def summarize_reasons(losses: Sequence[str], error: Exception | None) -> list[str]:
     """Return what was lost, each thing once, and what stopped the run.
 
     The text of an unexpected exception is left out, because it may hold patient data.

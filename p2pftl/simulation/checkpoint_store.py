@@ -39,11 +39,13 @@ class CheckpointStore:
         privacy_folder: folder for the DP-SGD steps of each twin, None for no files. A run that
             continues from a checkpoint repeats rounds: with seeded noise to the bit, which reveals
             nothing new, but with the system's noise they count again.
+        durable: whether a state must survive a power failure
     """
 
     folder: Path
     every: int = 1
     privacy_folder: Path | None = None
+    durable: bool = False
 
     def save(self, name: str, state: bytes | memoryview) -> None:
         """Write the state of participant `name`, over its last one.
@@ -53,7 +55,11 @@ class CheckpointStore:
         """
         with translate_disk_errors(f"the state of {name}"):
             make_private_folder(self.folder)
-            write_atomically(self._file(name), state, mode=PRIVATE)
+            write_atomically(self._file(name), state, mode=PRIVATE, durable=self.durable)
+
+    def has_state(self, name: str) -> bool:
+        """Return whether a state of participant `name` was saved."""
+        return self._file(name).exists()
 
     def load(self, name: str) -> bytes:
         """Return the last state of participant `name`.

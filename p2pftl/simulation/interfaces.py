@@ -50,7 +50,29 @@ class ParticipantsDied:
 ExecutorReport = ParticipantAdvanced | MessageDelivered | ParticipantsDied
 
 
-class Executor(Protocol):
+class ModelSource(Protocol):
+    """Access to the models of twins."""
+
+    def vector(self, name: str) -> Vector:
+        """Return the current parameters of a twin."""
+        ...
+
+    def best_vector(self, name: str) -> Vector | None:
+        """Return the parameters of the model that was the best on a twin's validation studies.
+
+        None if no model was scored on them.
+        """
+        ...
+
+    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+        """Call `query` in the process of a twin that is done, and return its results.
+
+        It gets the twin's task with its last model, and then with its best one if it has one.
+        """
+        ...
+
+
+class Executor(ModelSource, Protocol):
     """Interface of an executor, which runs the participants in this process or on Ray.
 
     The steps of one participant stay in order; everything else may be reordered.
@@ -125,24 +147,6 @@ class Executor(Protocol):
 
     def end_after(self, names: Sequence[str], rounds: int) -> None:
         """Change the number of rounds of twins that have completed fewer and do not advance now."""
-        ...
-
-    def vector(self, name: str) -> Vector:
-        """Return the current parameters of a twin."""
-        ...
-
-    def best_vector(self, name: str) -> Vector | None:
-        """Return the parameters of the model that was the best on a twin's validation studies.
-
-        None if no model was scored on them.
-        """
-        ...
-
-    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
-        """Call `query` in the process of a twin that is done, and return its results.
-
-        It gets the twin's task with its last model, and then with its best one if it has one.
-        """
         ...
 
     def stop(self) -> None:

@@ -9,8 +9,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol, TypeVar, cast
 
+from p2pftl import codes
+from p2pftl.errors import DataError, P2pftlError
 from p2pftl.learning.interfaces import Task
+from p2pftl.optional import suggest_install
 from p2pftl.params import Vector
+from p2pftl.policy_files import locate_error
 from p2pftl.protocol.io import Peer
 from p2pftl.protocol.security.keys import KeyStore, PrivateKeys
 from p2pftl.protocol.twin import Twin
@@ -255,18 +259,36 @@ class Worker:
 
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
         """Return what `query` makes of a twin's task with its last model, and with its best."""
-        twin = self._get_twin(name)
-        last, best = twin.vector, twin.best_vector
-        result = query(twin.task, last)
-        if best is None:
-            return [result]
-        return [result, result if (best == last).all() else query(twin.task, best)]
+        return query_twin_models(self._get_twin(name), query)
 
     def _get_twin(self, name: str) -> Twin:
         twin = self.members[name].twin
         if twin is None:
             raise KeyError(name)
         return twin
+
+
+def query_twin_models(twin: Twin, query: ModelQuery[T]) -> list[T]:
+    """Call `query` with a twin's last model, and with its best one if it has one."""
+    last, best = twin.vector, twin.best_vector
+    result = query(twin.task, last)
+    if best is None:
+        return [result]
+    return [result, result if (best == last).all() else query(twin.task, best)]
+
+
+def convert_error(subject: str, error: Exception) -> P2pftlError:
+    """Return an error that names `subject` and the place in our code, and nothing of the data."""
+    if isinstance(error, P2pftlError):
+        return error
+    if isinstance(error, FileNotFoundError):
+        problem = f"{subject}: a file of its studies is not there"
+        return DataError(codes.DATA_NOT_FOUND, problem, where=locate_error(error))
+    return P2pftlError(
+        codes.TWIN_FAILED,
+        f"{subject} stopped: {type(error).__name__} at {locate_error(error)}",
+        fix=suggest_install(error) or "run with --executor local to debug",
+    )
 
 
 def _join_steps(first: StepResult, second: StepResult) -> StepResult:

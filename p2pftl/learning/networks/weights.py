@@ -52,7 +52,7 @@ def load_pretrained_weights(
     assert spec.weights is not None
     where = f"model.weights = {spec.weights}"
     if isinstance(spec, ModelSpec) and not spec.weights.endswith(".safetensors"):
-        tensors = _from_torchvision(spec, where)
+        tensors = download_torchvision_weights(spec, where)
     else:
         tensors = _from_file(Path(spec.weights), where)
     tensors = {
@@ -93,7 +93,8 @@ def _from_file(path: Path, where: str) -> dict[str, Tensor]:
         ) from None
 
 
-def _from_torchvision(spec: ModelSpec, where: str) -> dict[str, Tensor]:
+def download_torchvision_weights(spec: ModelSpec, where: str) -> dict[str, Tensor]:
+    """Return the torchvision weights that `spec` names, from its cache if they are there."""
     file_hint = "give the path of a .safetensors file, or null"
     if spec.backbone == "compact":
         raise ScenarioError(

@@ -25,16 +25,19 @@ from typing import Any, TypeVar
 import psutil
 import ray
 
-from p2pftl import codes
-from p2pftl.errors import DataError, P2pftlError
-from p2pftl.optional import suggest_install
+from p2pftl.errors import P2pftlError
 from p2pftl.params import Vector
-from p2pftl.policy_files import locate_error
 from p2pftl.protocol.security.keys import PrivateKeys
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.cpu_slots import CpuSlots
 from p2pftl.simulation.event_queue import Envelope, StepResult
-from p2pftl.simulation.worker import AdvanceOrder, ModelQuery, ParticipantBuilder, Worker
+from p2pftl.simulation.worker import (
+    AdvanceOrder,
+    ModelQuery,
+    ParticipantBuilder,
+    Worker,
+    convert_error,
+)
 
 T = TypeVar("T")
 MessageId = tuple[str, int]
@@ -556,28 +559,8 @@ def identify_machine() -> str:
 
 
 def _catch_errors(subject: str, act: Callable[[], T]) -> T | ActorFailure:
-    """Return the result of `act`, or its error.
-
-    A foreign exception becomes an error that names `subject` and the place in our code, and nothing
-    of the data.
-    """
+    """Return the result of `act`, or its error as `convert_error` gives it."""
     try:
         return act()
-    except P2pftlError as error:
-        return ActorFailure(error)
-    except FileNotFoundError as error:
-        return ActorFailure(
-            DataError(
-                codes.DATA_NOT_FOUND,
-                f"{subject}: a file of its studies is not there",
-                where=locate_error(error),
-            )
-        )
     except Exception as error:
-        return ActorFailure(
-            P2pftlError(
-                codes.TWIN_FAILED,
-                f"{subject} stopped: {type(error).__name__} at {locate_error(error)}",
-                fix=suggest_install(error) or "run with --executor local to debug",
-            )
-        )
+        return ActorFailure(convert_error(subject, error))
