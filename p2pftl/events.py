@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 import msgpack
 
@@ -94,7 +94,7 @@ class TwinReady(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingStarted(Event):
-    """Local training started; it ends at virtual time `until`."""
+    """Local training started; it ends at virtual time `until`, which is `t` in live mode."""
 
     round: int
     until: float
@@ -448,7 +448,7 @@ class AdaptationRound(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class IncidentBegan(Event):
-    """A scripted incident began; `text` describes it in one sentence."""
+    """A scripted incident began, or an outage in live mode; `text` describes it in one sentence."""
 
     kind: str
     text: str
@@ -501,6 +501,37 @@ class TwinDone(Event):
 
     rounds: int
     model: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class TwinReported(Event):
+    """In live mode, the status of a twin or the cloud changed.
+
+    Attributes:
+        site: member that runs it; "" if its seat is vacant
+        state: such as "starting", "training" or "alone"
+        round: number of completed rounds
+        train: training samples
+        test: test samples; 0 unless its site shares scores
+        bytes_sent: all that it has sent so far
+        partners: whose updates it merged last
+    """
+
+    site: str
+    state: str
+    round: int = 0
+    train: int = 0
+    test: int = 0
+    bytes_sent: int = 0
+    partners: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Notice(Event):
+    """One line for the operator of a live node; `tone` is "good", "info", "warn" or "bad"."""
+
+    text: str
+    tone: Literal["good", "info", "warn", "bad"] = "warn"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -567,6 +598,8 @@ EVENT_TYPES: dict[str, type[Event]] = {
         Revived,
         TwinLost,
         TwinDone,
+        TwinReported,
+        Notice,
         StoppedEarly,
         RunFinished,
     )

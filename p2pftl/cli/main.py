@@ -23,7 +23,7 @@ import typer
 from typer.core import TyperGroup
 
 from p2pftl import __version__, codes
-from p2pftl.cli import audit, compare, figures, keys, models
+from p2pftl.cli import audit, compare, figures, keys, models, site
 from p2pftl.cli.compare import ADVANCED, Executor
 from p2pftl.cli.scanner import commands as twin
 from p2pftl.errors import CheckpointError, P2pftlError, UsageError
@@ -120,8 +120,8 @@ app = typer.Typer(
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"]},
     help=(
-        "Decentralised federated transfer learning for CT, simulated with digital twins of"
-        " scanners. Start with [bold]p2pftl new NAME --data FOLDER[/bold]."
+        "Decentralised federated transfer learning between digital twins of CT scanners, simulated"
+        " or live. Start with [bold]p2pftl new NAME --data FOLDER[/bold]."
     ),
 )
 
@@ -162,7 +162,7 @@ def run(
         Path,
         typer.Argument(
             metavar="FILE",
-            help="The scenario, a YAML file; with --resume also the folder of a run.",
+            help="A scenario (YAML) or a .federation file; with --resume also a run's folder.",
             show_default=False,
         ),
     ],
@@ -234,8 +234,32 @@ def run(
             show_default=False,
         ),
     ] = None,
+    live: Annotated[
+        bool,
+        typer.Option(
+            "--live",
+            help="Rehearse: one node per twin on this machine, over TLS, by the wall clock.",
+            rich_help_panel=site.PANEL,
+        ),
+    ] = False,
+    site_folder: site.SiteFolder = site.DEFAULT_FOLDER,
+    accept: site.Accept = None,
 ) -> int:
-    """Run a scenario and write its report."""
+    """Simulate a scenario, or run this site's node of a federation; write the report."""
+    simulator_only: dict[str, object] = {"--address": address != os.environ.get("RAY_ADDRESS")}
+    simulator_only |= {
+        "--workers": workers,
+        "--twins-per-actor": twins_per_actor,
+        "--resume": resume,
+    }
+    if site.is_federation(file):
+        changes = {"--set": settings, "--method": method, "--variant": variant, "--seed": seed}
+        _refuse_options(simulator_only | changes | {"--out": out, "--force": force}, "a federation")
+        return site.run_node(file, site_folder, accept, executor.value, quiet, time_limit)
+    _refuse_options(
+        {"--accept": accept, "--site": site_folder != site.DEFAULT_FOLDER}, "a scenario"
+    )
+    _refuse_options(simulator_only if live else {}, "--live")
     if resume and not (out and file.is_file() and _is_unused(out)):
         file, out, seed = _find_run_to_resume(file, out, seed)
     else:
@@ -253,6 +277,12 @@ def run(
         print_text(f"seed {scenario.seed} (chosen; repeat this run with --seed {scenario.seed})")
     if not quiet:
         _print_policy_files(scenario)
+    if live:
+        from p2pftl.live.rehearsal import rehearse
+
+        return rehearse(
+            scenario, file, out, executor.value, quiet=quiet, force=force, time_limit=time_limit
+        )
     return runner.run_scenario(
         scenario,
         out=out,
@@ -435,9 +465,11 @@ for panel, commands in {
     "Use the results": (models.predict, models.export, report, figures.figures, replay),
     "Check a scenario": (validate, topology, schema),
     "Privacy and security": (audit.audit, keys.keys),
+    site.PANEL: (site.federate,),
 }.items():
     for command in commands:
         app.command(rich_help_panel=panel)(command)
+app.add_typer(site.app, name="site", rich_help_panel=site.PANEL)
 app.add_typer(twin.app, name="twin", rich_help_panel="Monitor scanners")
 
 
@@ -489,6 +521,15 @@ def _load_scenario(
             for change in list_unequal_settings(dump_method(scenario), before):
                 print_text(f"note {method} {change}")
     return scenario
+
+
+def _refuse_options(options: dict[str, object], subject: str) -> None:
+    """Raise E613 for the first of the options that is given."""
+    for name, value in options.items():
+        if value is not None and value is not False:
+            raise UsageError(
+                codes.INVALID_OPTIONS, f"{name} does not apply to {subject}", fix="leave it out"
+            )
 
 
 def _is_unused(folder: Path) -> bool:

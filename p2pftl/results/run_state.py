@@ -514,6 +514,17 @@ class RunState:
         row.round = event.rounds
         self._update_progress(row)
 
+    def _on_twin_reported(self, event: events.TwinReported) -> None:
+        row = self.get_participant(event.twin)
+        row.activity, row.partners, row.has_left = event.state, event.partners, not event.site
+        row.round = max(row.round, event.round)
+        self.bytes += event.bytes_sent - row.sent
+        row.sent = event.bytes_sent
+        self._update_progress(row)
+
+    def _on_notice(self, event: events.Notice) -> None:
+        self._add_note(event.t, event.tone, event.text)
+
     def _on_stopped_early(self, event: events.StoppedEarly) -> None:
         self.early_stop = event
         for row in self.rows.values():
@@ -583,6 +594,8 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.Revived: RunState._on_revived,
     events.TwinLost: RunState._on_twin_lost,
     events.TwinDone: RunState._on_twin_done,
+    events.TwinReported: RunState._on_twin_reported,
+    events.Notice: RunState._on_notice,
     events.StoppedEarly: RunState._on_stopped_early,
     events.RunFinished: RunState._on_run_finished,
     **dict.fromkeys(SCANNER_EVENT_TYPES, RunState._on_scanner_event),

@@ -39,7 +39,7 @@ class Federation:
 
     Attributes:
         scenario: the scenario, without settings that the run does not use
-        acquired_shards: samples that each twin acquired
+        acquired_shards: samples that each twin acquired; at a site, only its own twins
         acquired_by: scanner that acquired them, by twin
         left_out_shards: test samples of the sites that nobody trains on, by site
         source_facts: results of the source task, empty without one
@@ -88,9 +88,9 @@ class Federation:
 
     @property
     def test_samples(self) -> tuple[Sample, ...]:
-        """The common test samples of all twins, or those of all domains if each twin has one."""
+        """The common test samples of all twins, or those of each twin if they have none."""
         tests = [shard.test for shard in self.acquired_shards.values()]
-        if not self.catalogue.classes_by_twin:
+        if not (self.catalogue.classes_by_twin or self.scenario.at_site):
             return tests[0]
         return tuple(sample for test in tests for sample in test)
 
@@ -152,6 +152,7 @@ class Federation:
             keep_best=scenario.models != "none" and scenario.privacy is None,
             fine_tune=scenario.fine_tune,
             secure_aggregation=scenario.secure_aggregation,
+            round_seconds=scenario.live.round_seconds,
             saved_every=scenario.checkpoint.every,
             max_samples={name: studies * len(shard.train) for name, shard in self.shards.items()},
         )

@@ -66,7 +66,7 @@ class ParticipantFactory:
         world: topology, links and incidents
         keys: keys of the participants; each is given only its own private keys
         source: where the studies come from
-        shards: samples of each twin
+        shards: samples of each twin; at a site only those of one twin, and none for its cloud
         scanners: scanner of each twin
         num_classes: number of classes
         layout: parameter layout of a twin
@@ -139,14 +139,15 @@ class ParticipantFactory:
         task = self._build_cloud_task() if self._can_score_cloud() else None
         initial = None
         # Where a minority may disagree, only the initial model tells an inverted one from it.
-        if getattr(self.coordinator, "forms_clusters", False) and not self.own_classes:
+        forms_clusters = getattr(self.coordinator, "forms_clusters", False)
+        if forms_clusters and self.shards and not self.own_classes:
             initial = (task or self._build_cloud_task()).initial_parameters()
         topology, keys = self.world.topology, self.keys.get_keys(CLOUD)
         return Cloud(self.coordinator, self.settings, topology, keys, self.layout, task, initial)
 
     def _can_score_cloud(self) -> bool:
         """Return whether the cloud's model is complete, and all twins have one test."""
-        if self.own_classes or self.permuted_twins:
+        if self.own_classes or self.permuted_twins or not self.shards:
             return False
         knowledge = self.settings.knowledge
         if isinstance(knowledge, Fed3R):  # later the cloud's class statistics are out of date
@@ -163,7 +164,7 @@ class ParticipantFactory:
         from p2pftl.learning.torch_setup import prepare_torch
 
         prepare_torch()  # must be called before torch is imported
-        test = self.shards[self.settings.everyone[0]].test
+        test = next(iter(self.shards.values())).test
         cohorts = {"train": self._read_samples(()), "validation": self._read_samples(())}
         cohorts["test"] = self._make_once("test common", lambda: self._read_samples(test))
         return replace(self, previews=None).build_task(CLOUD, cohorts)
@@ -328,7 +329,7 @@ class ParticipantFactory:
         """Read samples, of which there may be none: an empty cohort has the shape of others."""
         if samples or getattr(self.source, "has_masks", False):
             return self.source.read(samples)
-        example = self.source.read(self.shards[self.settings.everyone[0]].train[:1])
+        example = self.source.read(next(iter(self.shards.values())).train[:1])
         empty: dict[str, Any] = {"pixels": example.pixels[:0], "labels": example.labels[:0]}
         if isinstance(example, BoxCohort):
             empty |= {"boxes": (), "kinds": ()}

@@ -188,7 +188,7 @@ class Plan(Federation):
                 (self._predict_transit(a, b, message_size) for a, b in self._list_pairs()),
                 default=0.0,
             )
-        training = max(self._predict_training_time(name) for name in self.topology.names)
+        training = max(map(self.predict_training_time, self.shards), default=0.0)
         messages = messages_per_round * exchanges
         size = messages * message_size
         if self.settings.secure_aggregation:  # four small messages go before each large one
@@ -208,6 +208,7 @@ class Plan(Federation):
             cloud_messages = 2 * uploads * len(self.topology.names)
             messages, size = messages + cloud_messages, size + cloud_messages * upload_size
             seconds += uploads * (max(0.0, round_trip - transit) if lockstep else round_trip)
+        seconds = max(seconds, (rounds - 1) * self.settings.round_seconds)
         return {
             "bytes": round(size),
             "virtual_seconds": round(seconds, 3),
@@ -221,7 +222,7 @@ class Plan(Federation):
 
         It does not depend on the number of rounds.
         """
-        training = max(self._predict_training_time(name) for name in self.topology.names)
+        training = max(self.predict_training_time(name) for name in self.topology.names)
         return training * self.settings.evaluate
 
     # ------------------------------------------------------------------ parts of the facts
@@ -254,6 +255,7 @@ class Plan(Federation):
 
     def _describe_data(self) -> dict[str, Any]:
         data, samples = self.scenario.data, self.catalogue.samples
+        has_common_test = not (self.catalogue.classes_by_twin or self.scenario.at_site)
         return {
             "use": get_policy_name(data.source),
             "split": get_policy_name(data.split),
@@ -262,7 +264,7 @@ class Plan(Federation):
             "images": len(samples),
             "patients": len({sample.patient for sample in samples}),
             "test": len(self.test_samples),
-            **({} if self.catalogue.classes_by_twin else {"tests": self._count_test_patients()}),
+            **({"tests": self._count_test_patients()} if has_common_test else {}),
             **self._describe_test_images(),
         }
 
@@ -276,6 +278,8 @@ class Plan(Federation):
         }
 
     def _describe_twin(self, name: str) -> dict[str, Any]:
+        if name not in self.shards:  # a twin of another site
+            return {"neighbours": list(self.topology.neighbours(name, 0))}
         facts = describe_twin(
             self.shards[name],
             self.scanners[name],
@@ -420,7 +424,7 @@ class Plan(Federation):
             codec=type(codec).__name__,
             layout=self.layout.digest,
             ranges=shared,
-            samples=len(self.shards[first].train),
+            samples=len(self.shards[first].train) if first in self.shards else 1,
             age=0.0,
             mass=1.0,
             degree=1,
@@ -451,7 +455,8 @@ class Plan(Federation):
         )
         return messages / len(rounds)
 
-    def _predict_training_time(self, name: str) -> float:
+    def predict_training_time(self, name: str) -> float:
+        """Predict the virtual seconds of a twin's local training in the last round."""
         last_round, images = self.scenario.rounds - 1, len(self.shards[name].train)
         training_plan = self.transfer.plan(last_round, self.layout)
         samples = samples_seen(self.scenario.training, training_plan, images)

@@ -193,6 +193,21 @@ class CheckpointSection:
 
 
 @dataclass(frozen=True)
+class LiveSection:
+    """Pacing of a live run (docs/live.md).
+
+    Attributes:
+        start_with: number of twins that must be ready for the first round of a live run, null for
+            all members
+        round_seconds: least time from the start of one round of a twin to the next, seconds; the
+            simulator obeys it too
+    """
+
+    start_with: Annotated[int, Ge(1)] | None = None
+    round_seconds: Annotated[float, Ge(0), Le(1e9)] = 0.0
+
+
+@dataclass(frozen=True)
 class DeviceSection:
     """A simulated scanner for every twin.
 
@@ -321,6 +336,7 @@ class Scenario:
         secure_aggregation: reveal to a twin only the sum of its neighbours' models,
             null for none
         links: latency, bandwidth and faults of the links between twins
+        live: when a live run starts, and the least duration of a round
         security: keys with which messages are signed, and whether messages are encrypted
         twins: settings of the scanners that differ from the standard scanner, by twin
         kernels: reconstruction kernels besides soft, standard, lung and bone, by name
@@ -394,6 +410,7 @@ class Scenario:
     cloud: Annotated[CloudSection, Policy("cloud", slot="coordinator")] | None = None
     secure_aggregation: Annotated[SecureAggregation, Section()] | None = None
     links: Annotated[Link, Section()] = field(default_factory=Link)
+    live: Annotated[LiveSection, Section()] = field(default_factory=LiveSection)
     security: Annotated[SecuritySection, Section()] = field(default_factory=SecuritySection)
     twins: dict[str, Annotated[Scanner, Section()]] = field(default_factory=dict)
     kernels: dict[str, Annotated[Kernel, Section()]] = field(default_factory=dict)
@@ -485,9 +502,14 @@ class Scenario:
         return metrics
 
     @property
+    def at_site(self) -> bool:
+        """Whether this is the scenario of one site, whose twins have only their own test set."""
+        return bool(getattr(self.data.source, "at_site", False))
+
+    @property
     def measured(self) -> MetricSet:
         """All metrics of the run: those of the task on each test set, and the additional ones."""
-        tests = () if isinstance(self.data.source, Domains) else ("own",)
+        tests = () if isinstance(self.data.source, Domains) or self.at_site else ("own",)
         if self.data.left_out_sites:
             tests = (*tests, "left_out")
         lead = "" if self.evaluate.lead == "all" else self.evaluate.lead

@@ -1,0 +1,441 @@
+"""Define the commands of live mode: `site ...`, `federate`, and `run` for a federation file."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from p2pftl import codes
+from p2pftl.errors import UsageError, suggest_name
+from p2pftl.terminal_text import escape_control_characters, format_count, print_text
+
+if TYPE_CHECKING:
+    from p2pftl.live.admission import Admission
+    from p2pftl.live.membership.consent import ConsentStore
+    from p2pftl.live.membership.site import Site
+    from p2pftl.live.node.view import NetworkView
+
+PANEL = "Live mode: real hospitals"
+DEFAULT_FOLDER = Path("site")
+TABLE_NAME = "manifest.csv"
+
+app = typer.Typer(no_args_is_help=True, help="Set up, check and watch this hospital's node.")
+
+
+def _option(*names: str, metavar: str, help: str) -> Any:
+    return typer.Option(*names, metavar=metavar, help=help, show_default=False)
+
+
+SiteFolder = Annotated[
+    Path, typer.Option("--site", metavar="DIR", help="Folder of this site.", rich_help_panel=PANEL)
+]
+Accept = Annotated[
+    str | None,
+    typer.Option(
+        metavar="FINGERPRINT",
+        help="Give consent without being asked.",
+        show_default=False,
+        rich_help_panel=PANEL,
+    ),
+]
+FederationArgument = Annotated[
+    Path, typer.Argument(metavar="FILE", help="The .federation file.", show_default=False)
+]
+Which = Annotated[
+    Path | None,
+    _option("--federation", metavar="FILE", help="If the site is in several; else the newest."),
+]
+
+
+@app.command()
+def init(
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="Name of the site.", show_default=False)
+    ],
+    twins: Annotated[
+        list[str] | None,
+        _option(
+            "--twin", metavar="NAME=DATA", help="A twin and its folder or CSV table. Repeatable."
+        ),
+    ] = None,
+    url: Annotated[
+        str | None, _option("--url", metavar="URL", help="Where other sites reach this one.")
+    ] = None,
+    via: Annotated[
+        str | None,
+        _option("--via", metavar="SITE,...", help="Sites that keep an inbox for this one."),
+    ] = None,
+    proxy: Annotated[
+        str | None, _option("--proxy", metavar="URL", help="HTTP proxy for dialling out.")
+    ] = None,
+    listen: Annotated[
+        str | None,
+        _option("--listen", metavar="HOST:PORT", help="Address to bind, if not the port of --url."),
+    ] = None,
+    cloud: Annotated[bool, typer.Option("--cloud", help="Run the scenario's cloud here.")] = False,
+    share_scores: Annotated[
+        bool, typer.Option("--share-scores", help="Show the other sites this site's test scores.")
+    ] = False,
+    folder: SiteFolder = DEFAULT_FOLDER,
+) -> int:
+    """Create this site's folder and keys, and write the card for the organiser."""
+    from p2pftl.live.membership.site import create_site
+
+    settings = {
+        "name": name,
+        "url": url and url.rstrip("/"),
+        "via": [site.strip() for site in via.split(",")] if via else [],
+        "twins": _parse_twins(twins or ()),
+        "cloud": cloud,
+        "listen": listen,
+        "proxy": proxy,
+    }
+    site = create_site(folder, settings, share_scores=share_scores)
+    print_text(f"wrote {folder}: the private keys, and site.yaml with this site's limits")
+    _write_card(site)
+    if address := site.config.bind_address:
+        print_text(f"firewall: let the other sites reach TCP port {address[1]} of this machine")
+    return 0
+
+
+@app.command()
+def card(folder: SiteFolder = DEFAULT_FOLDER) -> int:
+    """Write this site's card again, after a change of its twins or addresses in site.yaml."""
+    from p2pftl.live.membership.site import open_site
+
+    site = open_site(folder)
+    site.add_missing_keys()
+    _write_card(site)
+    return 0
+
+
+@app.command()
+def check(
+    file: FederationArgument, folder: SiteFolder = DEFAULT_FOLDER, accept: Accept = None
+) -> int:
+    """Check keys, data, disk, training time and links, without sending a model."""
+    from p2pftl.live.preflight import check_site
+
+    failed = []
+    for finding in check_site(_admit(file, folder, accept)):
+        print_text(f"{finding.verdict:<7}{finding.subject}: {finding.text}")
+        failed += [finding.subject] * (finding.verdict == "FAILED")
+    if failed:
+        problem = f"{format_count(len(failed), 'check')} failed: {', '.join(failed)}"
+        raise UsageError(codes.SITE_CHECK_FAILED, problem, fix="see the lines above")
+    print_text(f"next: p2pftl run {file}")
+    return 0
+
+
+@app.command()
+def status(
+    folder: SiteFolder = DEFAULT_FOLDER,
+    federation: Which = None,
+    scenario: Annotated[
+        Path | None,
+        _option(
+            "--scenario", metavar="FILE", help="Write a scenario with the measured times and links."
+        ),
+    ] = None,
+) -> int:
+    """Show all sites as this one knows them."""
+    from p2pftl.live.admission import find_run_folder
+    from p2pftl.live.membership.records import format_fingerprint
+    from p2pftl.live.node.view import read_view
+
+    site, consent = _find_federation(folder, federation)
+    terms = consent.terms
+    view = read_view(find_run_folder(site, terms))
+    print_text(
+        f"{terms.name}, fingerprint {format_fingerprint(terms.fingerprint)}, until {terms.ends}"
+    )
+    _print_network(view, site.config.name, terms.outline.rounds)
+    if scenario:
+        from p2pftl.live.measured import write_measured_scenario
+
+        write_measured_scenario(site, terms, view, scenario)
+        print_text(f"wrote {scenario}; next: p2pftl run {scenario}")
+    return 0
+
+
+@app.command()
+def confirm(
+    name: Annotated[
+        str, typer.Argument(metavar="SITE", help="Site with a new card.", show_default=False)
+    ],
+    folder: SiteFolder = DEFAULT_FOLDER,
+    federation: Which = None,
+    accept: Accept = None,
+) -> int:
+    """Admit a site that the organiser has added; a running node follows at once."""
+    from p2pftl.live.membership.consent import check_fingerprint
+
+    _, consent = _find_federation(folder, federation)
+    members = consent.load_members()
+    if name in members.cards:
+        print_text(f"{name} is a member already")
+        return 0
+    if name not in members.pending:
+        fix = (
+            suggest_name(name, members.pending)
+            if members.pending
+            else "the list comes by a running node, or by --federation FILE"
+        )
+        raise UsageError(codes.NOT_A_MEMBER, f"the organiser has not added {name}", fix=fix)
+    new = members.pending[name]
+    rows = [
+        ("new member", f"{name}: {new.describe()}"),
+        ("gets", "models and statuses as the terms say"),
+    ]
+    check_fingerprint(_ask(rows, accept, f"{name}'s card"), new.fingerprint, f"the card of {name}")
+    consent.confirm([new.fingerprint])
+    print_text(f"{name} is a member now")
+    return 0
+
+
+@app.command()
+def service(
+    file: FederationArgument, folder: SiteFolder = DEFAULT_FOLDER, accept: Accept = None
+) -> int:
+    """Print a systemd unit that keeps this site's node running."""
+    from p2pftl.live.service import format_unit
+
+    print_text(format_unit(_admit(file, folder, accept)).rstrip())
+    return 0
+
+
+def federate(
+    files: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            metavar="SCENARIO CARD...", help="A scenario, and each site's card.", show_default=False
+        ),
+    ] = None,
+    out: Annotated[
+        Path | None, _option("--out", metavar="FILE", help="NAME.federation if not given.")
+    ] = None,
+    settings: Annotated[
+        list[str] | None,
+        _option("--set", metavar="KEY=VALUE", help="Change a key of the scenario. Repeatable."),
+    ] = None,
+    days: Annotated[
+        int, typer.Option(min=0, max=3650, metavar="N", help="Days until it ends.")
+    ] = 90,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite FILE.")] = False,
+    update: Annotated[
+        Path | None,
+        _option("--update", metavar="FILE", help="Change the members of this federation."),
+    ] = None,
+    add: Annotated[
+        list[Path] | None,
+        _option("--add", metavar="CARD", help="With --update: add or replace a card."),
+    ] = None,
+    remove: Annotated[
+        list[str] | None, _option("--remove", metavar="SITE", help="With --update: remove a site.")
+    ] = None,
+    folder: SiteFolder = DEFAULT_FOLDER,
+) -> int:
+    """As the organiser, write the federation file that all sites run."""
+    from p2pftl.live.membership.cards import read_card
+    from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, read_federation
+    from p2pftl.live.membership.records import format_fingerprint
+    from p2pftl.live.membership.site import open_site
+    from p2pftl.live.organiser import change_members, create_federation
+    from p2pftl.scenario.load import load_scenario
+
+    is_update = bool(update and (add or remove) and not (files or out or settings))
+    if not is_update and (update or add or remove or len(files or ()) < 2):
+        fix = "p2pftl federate SCENARIO CARD..., or --update FILE with --add CARD or --remove SITE"
+        raise UsageError(codes.INVALID_OPTIONS, "these arguments do not fit together", fix=fix)
+    site = open_site(folder)
+    if update:
+        members = change_members(
+            read_federation(update), site, [*map(read_card, add or ())], remove or ()
+        )
+        _print_rows(
+            [
+                (card.site, f"{card.describe()}; card {card.fingerprint}")
+                for card in members.listed.cards
+            ]
+        )
+        print_text(
+            f"wrote {update}, member list {members.listed.version}; this site's node spreads it"
+        )
+        if add:
+            print_text(
+                "next: send the file to the new sites; the others run p2pftl site confirm SITE"
+            )
+        return 0
+    assert files is not None
+    path, *cards = files
+    scenario = load_scenario(path, settings or (), skip_source_task=True)
+    out = out or Path(f"{scenario.name}{FEDERATION_SUFFIX}")
+    if not is_federation(out):
+        problem = f"must end with {FEDERATION_SUFFIX}"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where=str(out), fix="change --out")
+    if os.path.lexists(out) and not force:
+        fix = "--force makes a new federation; --update changes its members"
+        raise UsageError(codes.OUTPUT_EXISTS, "exists", where=str(out), fix=fix)
+    file, notes = create_federation(scenario, path, [*map(read_card, cards)], site, out, days)
+    listed = file.list_members().listed.cards
+    if vacant := file.terms.outline.receivers.keys() - {
+        name for card in listed for name in card.seats
+    }:
+        notes.append(f"no card has {', '.join(sorted(vacant))}; add one later with --update")
+    _print_rows([(card.site, f"{card.describe()}; card {card.fingerprint}") for card in listed])
+    for note in notes:
+        print_text(f"note {note}")
+    print_text(f"wrote {out}, valid until {file.terms.ends}")
+    print_text(f"fingerprint {format_fingerprint(file.terms.fingerprint)}")
+    print_text(f"next: send each site the file and tell it the fingerprint; then p2pftl run {out}")
+    return 0
+
+
+def is_federation(file: Path) -> bool:
+    """Return whether `p2pftl run` was given a federation file."""
+    return file.suffix == ".federation"
+
+
+def run_node(
+    file: Path,
+    folder: Path,
+    accept: str | None,
+    executor: str,
+    quiet: bool,
+    time_limit: float | None,
+) -> int:
+    """Run this site's node, after the operator's consent."""
+    from p2pftl.live.site_run import run_site
+
+    return run_site(_admit(file, folder, accept), executor, quiet=quiet, time_limit=time_limit)
+
+
+def _admit(file: Path, folder: Path, accept: str | None) -> Admission:
+    from p2pftl.live.admission import admit
+    from p2pftl.live.membership.consent import check_fingerprint
+    from p2pftl.live.membership.records import format_fingerprint
+    from p2pftl.live.membership.site import open_site
+
+    admission = admit(open_site(folder), file, lambda rows: _ask(rows, accept, file.name))
+    if accept:  # also if consent was given before: a script must not run another federation
+        check_fingerprint(accept, format_fingerprint(admission.file.terms.fingerprint), file.name)
+    return admission
+
+
+def _ask(rows: Sequence[tuple[str, str]], accept: str | None, subject: str) -> str:
+    """Show what the operator agrees to, and return the fingerprint that they give.
+
+    The true one is not shown, so that it has to come from the sender by another channel.
+    """
+    _print_rows(rows, stderr=True)
+    if accept is not None or not (sys.stdin and sys.stdin.isatty()):
+        return accept or ""
+    print(f"To agree, type the fingerprint of {subject}: ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip()
+
+
+def _parse_twins(options: Sequence[str]) -> dict[str, dict[str, str]]:
+    twins: dict[str, dict[str, str]] = {}
+    for option in options:
+        name, _, text = option.partition("=")
+        path = Path(os.path.abspath(os.path.expanduser(text)))
+        if not text or name in twins:
+            problem = f"--twin {option} {'is given twice' if text else 'names no data'}"
+            raise UsageError(
+                codes.INVALID_OPTIONS, problem, fix="for example --twin ct-01=/data/ct"
+            )
+        if not os.path.exists(path):
+            raise UsageError(codes.DATA_NOT_FOUND, "no such folder or file", where=text)
+        twins[name] = {"manifest" if path.suffix.lower() == ".csv" else "path": str(path)}
+        if os.path.isfile(path / TABLE_NAME):
+            twins[name]["manifest"] = str(path / TABLE_NAME)
+    return twins
+
+
+def _write_card(site: Site) -> None:
+    from p2pftl.atomic_write import write_atomically
+    from p2pftl.live.membership.cards import CARD_SUFFIX
+
+    made, file = site.make_card(), Path(f"{site.config.name}{CARD_SUFFIX}")
+    try:
+        write_atomically(file, made.model_dump_json(indent=2))
+    except OSError:
+        fix = "run p2pftl site card in a folder that you can write to"
+        raise UsageError(
+            codes.OUTPUT_NOT_WRITABLE, "cannot be written", where=str(file), fix=fix
+        ) from None
+    print_text(f"wrote {file}: public keys only; send it to the organiser")
+    print_text(f"card {made.fingerprint}")
+
+
+def _find_federation(folder: Path, file: Path | None) -> tuple[Site, ConsentStore]:
+    from p2pftl.live.membership.consent import ConsentStore, list_consents
+    from p2pftl.live.membership.federation_file import read_federation
+    from p2pftl.live.membership.site import open_site
+
+    site = open_site(folder)
+    named = read_federation(file) if file else None
+    consents = [ConsentStore(site, named.terms)] if named else list_consents(site)
+    if not (consents and consents[-1].is_given):
+        problem = f"{site.config.name} has not joined {file or 'a federation'}"
+        raise UsageError(codes.NO_CONSENT, problem, fix="p2pftl run NAME.federation joins one")
+    if named:
+        consents[-1].refresh(named.list_members())
+    return site, consents[-1]
+
+
+def _print_network(view: NetworkView, own: str, rounds: int) -> None:
+    from p2pftl.results.formatting import format_bytes, format_seconds
+
+    rows, notes = [("site", "heard", "twin", "state", "round", "time/round", "sent", "refused")], []
+    for name, site in view.sites.items():
+        heard = "never" if site.age is None else f"{format_seconds(site.age)} ago"
+        place = (name, "this site" if name == own else heard)
+        rows += [
+            (
+                *place, twin, one.state if site.present or one.state == "done" else "absent",
+                f"{one.round}/{rounds}", format_seconds(one.busy_seconds),
+                format_bytes(one.bytes_sent),
+                ", ".join(f"{count} {code}" for code, count in one.refused.items()) or "0",
+            )
+            for twin, one in site.twins.items()
+        ] or [(*place, "", "relay" if site.present else "absent", "", "", "", "")]  # fmt: skip
+        notes += [f"{name}: {site.problem}"] * bool(site.problem)
+    _print_rows(rows, has_header=True)
+    notes += [
+        f"{name} has a new card; to admit it: p2pftl site confirm {name}" for name in view.pending
+    ]
+    if view.is_current:
+        notes += [view.waiting, *(f"{title} {url}" for title, url in view.links.items())]
+    else:
+        notes.append(
+            f"the node is not running; this is its view of {view.taken_at:%Y-%m-%d %H:%M:%S} UTC"
+        )
+    for note in filter(None, notes):
+        print_text(note)
+
+
+def _print_rows(
+    rows: Sequence[Sequence[str]], *, has_header: bool = False, stderr: bool = False
+) -> None:
+    from rich.table import Table
+    from rich.text import Text
+
+    from p2pftl.report.terminal.console import TerminalConsole
+
+    table = Table(box=None, show_header=has_header, pad_edge=False, header_style="dim")
+    for index, title in enumerate(rows[0]):
+        table.add_column(title, style="" if index else "bold", overflow="fold")
+    for row in rows[has_header:]:
+        table.add_row(*(Text(escape_control_characters(" ".join(cell.split()))) for cell in row))
+    console = TerminalConsole(stderr=stderr)
+    if not console.is_terminal:
+        console.width = 200
+    with console.capture() as capture:
+        console.print(table)
+    console.file.write("".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()))

@@ -1,0 +1,80 @@
+"""Admit a site to a federation: check the file and the limits, and ask the operator's consent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pftl import codes
+from p2pftl.errors import UsageError
+from p2pftl.live.membership.cards import Members
+from p2pftl.live.membership.consent import (
+    ConsentStore,
+    check_fingerprint,
+    check_terms,
+    describe_terms,
+)
+from p2pftl.live.membership.federation_file import FederationFile, Terms, read_federation
+from p2pftl.live.membership.records import format_fingerprint
+from p2pftl.live.membership.site import Site
+from p2pftl.live.organiser import get_today
+
+AskConsent = Callable[[list[tuple[str, str]]], str]
+"""Shows the terms, given as titles and texts, and returns the operator's fingerprint."""
+
+
+@dataclass(frozen=True)
+class Admission:
+    """A site that has agreed to a federation; only now may its scenario be loaded."""
+
+    site: Site
+    file: FederationFile
+    members: Members
+    consent: ConsentStore
+
+    @property
+    def folder(self) -> Path:
+        return find_run_folder(self.site, self.file.terms)
+
+
+def admit(site: Site, path: Path, ask: AskConsent) -> Admission:
+    """Check a federation file for a site, and get the operator's consent unless it was given.
+
+    Raises:
+        P2pftlError: E641 altered file, E642 not a member, E643 no consent, E644 beyond the site's
+            limits, E647 other version, E648 ended
+    """
+    file = read_federation(path)
+    members, consent = file.list_members(), ConsentStore(site, file.terms)
+    check_terms(file, site)
+    if consent.is_given:
+        consent.refresh(members)
+    _check_own_card(site, members, path)
+    if not consent.is_given:
+        if get_today() > file.terms.ends:
+            problem, fix = f"ended on {file.terms.ends}", "ask the organiser for a new federation"
+            raise UsageError(codes.FEDERATION_ENDED, problem, where=str(path), fix=fix)
+        typed = ask(describe_terms(file, members, site))
+        check_fingerprint(typed, format_fingerprint(file.terms.fingerprint), path.name)
+        consent.confirm(card.fingerprint for card in members.listed.cards)
+    elif site.config.name in members.pending:
+        consent.confirm([site.make_card().fingerprint])
+    consent.refresh(members)
+    return Admission(site, file, members, consent)
+
+
+def find_run_folder(site: Site, terms: Terms) -> Path:
+    """Return the folder of a site's run in a federation."""
+    return site.folder / f"{terms.name}-{terms.fingerprint.hex()[:8]}"
+
+
+def _check_own_card(site: Site, members: Members, path: Path) -> None:
+    name, listed = site.config.name, {card.site: card for card in members.listed.cards}
+    if listed.get(name) == site.make_card():
+        return
+    problem = f"{name} is not a member; the members are {', '.join(listed)}"
+    if name in listed:
+        problem = f"the card of {name} has other keys, twins or addresses than {site.folder}"
+    fix = "send the organiser the file that p2pftl site card writes"
+    raise UsageError(codes.NOT_A_MEMBER, problem, where=str(path), fix=fix)

@@ -1,0 +1,133 @@
+"""The parts that a rehearsal and a site's run share: hosts, events, models and the report."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pftl import codes
+from p2pftl.errors import P2pftlError
+from p2pftl.events import RunFinished, RunPlanned
+from p2pftl.live.node.host import HostDied, HostHandle, ThreadHost
+from p2pftl.live.node.journal import Journal
+from p2pftl.report.terminal.console_log import RunDisplay
+from p2pftl.results.summary import RunSummary
+from p2pftl.runner.event_sinks import EventSink
+from p2pftl.runner.model_card import complete_cards, describe_models
+from p2pftl.runner.run_folder import MODELS_FOLDER
+from p2pftl.runner.run_pass import PassOutcome, RunFlaws, summarize_reasons
+from p2pftl.runner.signals import InterruptHandler
+from p2pftl.scenario.plan import Plan
+from p2pftl.world.topology import CLOUD
+
+
+@dataclass(frozen=True)
+class Hosts:
+    """The hosts of some twins and the cloud.
+
+    Attributes:
+        dashboard: URL of Ray's dashboard, "" without one
+    """
+
+    by_name: dict[str, HostHandle]
+    dashboard: str = ""
+
+    def make_torch_runner(self, files: object) -> Callable[[Callable[[], Any]], Any]:
+        """Return a `run_with_torch` for `add_network`, so that this process needs no torch."""
+        name = min(self.by_name, key=lambda name: name == CLOUD)
+
+        def run(function: Callable[[], Any]) -> Any:
+            try:
+                return asyncio.run(self.by_name[name].call("run", files, function))
+            except HostDied:
+                problem = f"the process of {name} died while it built the network"
+                raise P2pftlError(
+                    codes.PROCESS_DIED, problem, fix="is there enough memory?"
+                ) from None
+
+        return run
+
+
+@contextmanager
+def open_hosts(
+    names: Iterable[str], executor: str, view: RunDisplay, interrupts: InterruptHandler
+) -> Iterator[Hosts]:
+    """Start a host for each name: an actor on a private Ray cluster, or for "local" a thread."""
+    names = list(names)
+    if executor == "local" or not names:
+        pool = ThreadPoolExecutor(1)
+        try:
+            yield Hosts({name: ThreadHost(name, pool) for name in names})
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+        return
+    view.show_status("starting Ray")
+    from p2pftl.simulation.ray.cluster import RayCluster
+
+    cluster = RayCluster(None, "p2pftl")
+    try:
+        with interrupts.delay_interrupts():
+            cluster.connect()
+        from p2pftl.live.node.ray_host import RayHost
+
+        if cluster.dashboard:
+            view.show_dashboard_url(cluster.dashboard)
+        yield Hosts({name: RayHost(name) for name in names}, cluster.dashboard)
+    finally:
+        interrupts.run_cleanup(cluster.stop)
+
+
+class LiveResults:
+    """Collect the events of a live run in `folder`, and judge the run by them.
+
+    Args:
+        plan: None for a relay, which loads no scenario
+    """
+
+    def __init__(
+        self, folder: Path, plan: Plan | None, planned: RunPlanned, sinks: Sequence[EventSink]
+    ) -> None:
+        self.folder, self.summary = folder, RunSummary()
+        self._flaws = RunFlaws(plan, self.summary.last_state) if plan else None
+        own_sinks = [self.summary, *(self._flaws.sinks if self._flaws else ())]
+        self.journal = Journal(folder, planned, [*own_sinks, *sinks])
+
+    async def save_models(self, name: str, host: HostHandle, plan: Plan) -> None:
+        """Let the host of a twin that is done write its models."""
+        if plan.scenario.models == "none":
+            return
+        card = complete_cards(describe_models(plan), self.summary.last_state)[name]
+        folder, digest = self.folder.absolute() / MODELS_FOLDER, self.journal.digest
+        await host.call("save_models", plan.scenario.files, plan, folder, card, digest)
+
+    def judge(
+        self, is_complete: bool, reasons: Sequence[str] = (), error: Exception | None = None
+    ) -> PassOutcome:
+        """Return the outcome so far.
+
+        Args:
+            is_complete: whether the twins here have finished their rounds
+            reasons: why the run is degraded, besides what the events show
+        """
+        reasons = [*reasons, *(self._flaws.list_reasons() if self._flaws else ())]
+        status = "degraded" if reasons else "done"
+        if error or not is_complete:
+            status = "failed" if error else "interrupted"
+        return PassOutcome(
+            self.summary,
+            self.journal.digest,
+            status,
+            reasons=summarize_reasons(reasons, error),
+            notes=list(self.journal.failed_sinks),
+            error=error,
+        )
+
+    def close(self, outcome: PassOutcome) -> None:
+        """Record the last event."""
+        self.journal(RunFinished(t=self.summary.last_state.now, status=outcome.status))
+        outcome.digest = self.journal.digest

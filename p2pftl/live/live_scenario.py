@@ -1,0 +1,138 @@
+"""Adapt a scenario to live mode: refuse what needs a central process, drop what is scripted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError
+from p2pftl.live.membership.consent import LOCAL_KEYS
+from p2pftl.live.membership.federation_file import Outline
+from p2pftl.params import count_elements
+from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
+from p2pftl.protocol.messaging import find_round_partners
+from p2pftl.protocol.security.keys import KeyStore
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.parsing.yaml_text import parse_yaml
+from p2pftl.scenario.participant_factory import ParticipantFactory
+from p2pftl.scenario.plan import Plan
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_scenario, dump_yaml
+from p2pftl.strategies.partners import NoPartners
+from p2pftl.world.links import Link
+from p2pftl.world.topology import CLOUD
+
+SIMULATED_KEYS = ("incidents", "attacks", "links", "device", "arrivals", "local_baseline")
+ASYNCHRONOUS_DEADLINE = 60.0  # s; nobody waits, so it only says when a site counts as absent
+ROUND_TRIPS_PER_DEADLINE = 6  # three roll calls of secure aggregation fit into one deadline
+OUTLINED_ROUNDS = 1000
+
+
+def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
+    """Return the plain values of a scenario as it runs live, and notes on what was changed.
+
+    Raises:
+        ScenarioError: E645 if it cannot run live
+    """
+    for key, problem, fix in _find_obstacles(scenario):
+        raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
+    values = parse_yaml(dump_scenario(scenario), scenario.name).value
+    ignored = [
+        key for key in SIMULATED_KEYS if getattr(scenario, key) not in (None, (), False, Link())
+    ]
+    notes = [f"{', '.join(ignored)}: ignored, because only the simulator has them"] * bool(ignored)
+    if scenario.privacy and scenario.privacy.randomness == "seed":
+        notes.append("privacy.randomness: set to system, because every member knows the seed")
+    for key in {*SIMULATED_KEYS, *LOCAL_KEYS}:
+        del values[key]
+    values["evaluate"]["recovery_threshold"] = None
+    force_safe_settings(values)
+    return values, notes
+
+
+def force_safe_settings(values: dict[str, Any]) -> None:
+    """Set the keys that no terms may choose, in the plain values of a scenario."""
+    if isinstance(values.get("privacy"), dict):
+        values["privacy"]["randomness"] = "system"
+    values["checkpoint"] = {"every": 1}
+
+
+def load_values(values: Mapping[str, Any], path: Path) -> Scenario:
+    """Load plain values as if they stood in the file `path`, which runs the Python files there.
+
+    Raises:
+        ScenarioError: E645 if the scenario cannot run live, and the errors of `load_scenario`
+    """
+    document = parse_yaml(dump_yaml(values), path.name, fixed_place=path.name)
+    scenario = load_scenario(path, document=document)
+    for key, problem, fix in _find_obstacles(scenario):
+        raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
+    return scenario
+
+
+def outline_plan(plan: Plan) -> Outline:
+    """Return the facts of a plan that sites need before they load its scenario."""
+    scenario, settings, names = plan.scenario, plan.settings, plan.topology.names
+    receivers: dict[str, set[str]] = {name: set() for name in names}
+    for name in names:
+        for round in range(min(scenario.rounds, OUTLINED_ROUNDS)):
+            receivers[name].update(find_round_partners(plan.topology, settings, name, round)[0])
+        if scenario.rounds > OUTLINED_ROUNDS and not isinstance(scenario.partners, NoPartners):
+            receivers[name] |= (
+                {*names} - {name}
+                if not plan.topology.static
+                else {*plan.topology.neighbours(name, 0)}
+            )
+    if scenario.cloud:
+        receivers = {name: others | {CLOUD} for name, others in receivers.items()} | {
+            CLOUD: {*names}
+        }
+    rounds = {*range(min(scenario.rounds, OUTLINED_ROUNDS)), scenario.rounds - 1}
+    shared = {plan.transfer.plan(round, plan.layout).shared for round in rounds}
+    deadline = settings.pace.closing_time(0.0, all_received=False) or ASYNCHRONOUS_DEADLINE
+    if scenario.cloud and isinstance(scenario.partners, NoPartners):
+        deadline = scenario.cloud.deadline
+    return Outline(
+        rounds=scenario.rounds,
+        receivers={name: tuple(sorted(others)) for name, others in receivers.items()},
+        shared=max(count_elements(plan.layout.ranges(tensors)) for tensors in shared),
+        deadline=float(deadline),
+        start_with=scenario.live.start_with,
+    )
+
+
+def make_live_factory(
+    plan: Plan, keys: KeyStore, outline: Outline, previews: Path | None = None
+) -> ParticipantFactory:
+    """Return the factory of a plan's participants, whose messages are always encrypted."""
+    factory = plan.make_participant_factory(previews, keys)
+    return replace(
+        factory,
+        settings=replace(factory.settings, encrypt=True),
+        round_trip=outline.deadline / ROUND_TRIPS_PER_DEADLINE,
+    )
+
+
+def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
+    """Yield key, problem and fix of each setting that live mode cannot have."""
+    lockstep, cloud = scenario.pace.lockstep, scenario.cloud
+    unsure = "needs a sender that knows the fate of each message, and no real one does"
+    if scenario.pooled:
+        yield "pooled", "one process would read all sites' images", "choose another method"
+    if scenario.stop:
+        yield "stop", "no process sees all sites' scores in live mode", "set stop: null"
+    if scenario.source:
+        problem = "a source task does not run in live mode"
+        yield "source", problem, "run it first, and give one of its models as model.weights"
+    if scenario.aggregator.requires_every_update:
+        yield "aggregator", f"it {unsure}", "use weighted_mean"
+    if lockstep and not scenario.pace.catch_up:
+        yield "pace.catch_up", f"false {unsure}", "leave it out"
+    if not lockstep and not scenario.live.round_seconds:
+        problem = "this pace never waits, so a fast site would end before the others begin"
+        yield "pace", problem, "set live.round_seconds to about the slowest site's round"
+    if cloud and isinstance(cloud.coordinator, PreparableCoordinator):
+        yield "cloud", "this cloud needs data of its own", "use another cloud"

@@ -1,0 +1,4 @@
+"""Sites, their cards, the federation file and the operator's consent.
+
+May import `scenario` and the packages below it.
+"""

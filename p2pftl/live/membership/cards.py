@@ -1,0 +1,185 @@
+"""Cards, which hold the public keys of a site, and the signed list of all members' cards."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Annotated
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from pydantic import AfterValidator, Field
+
+from p2pftl import codes
+from p2pftl.errors import UsageError, suggest_name
+from p2pftl.live.membership.certificates import check_certificate
+from p2pftl.live.membership.records import Count, Key, Name, Record, Signed, format_fingerprint
+from p2pftl.protocol.security.keys import KeyRing, PublicKeys
+
+CARD_SUFFIX = ".card"
+MAX_CARD_BYTES = 1 << 16
+URL_PATTERN = r"^https://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:]{2,45}\])(:[0-9]{1,5})?$"
+
+
+def _check_exchange_key(key: bytes) -> bytes:
+    X25519PrivateKey.generate().exchange(X25519PublicKey.from_public_bytes(key))  # small order
+    return key
+
+
+class Seat(Record):
+    """Public keys of a twin or the cloud, and the most training samples that it may claim."""
+
+    signing: Key
+    exchange: Annotated[Key, AfterValidator(_check_exchange_key)]
+    max_samples: Count
+
+
+class Card(Record):
+    """Public description of a site. It holds no secret.
+
+    Attributes:
+        url: where the site accepts connections; None if it only dials out
+        via: other sites that keep an inbox for it
+        certificate: its TLS certificate, DER
+        key: Ed25519 key that signs its status and, at the organiser, the member list
+        seats: its twins, and the cloud if it runs that, by name
+    """
+
+    site: Name
+    url: Annotated[str, Field(pattern=URL_PATTERN)] | None
+    via: tuple[Name, ...]
+    certificate: Annotated[bytes, AfterValidator(check_certificate)]
+    key: Key
+    seats: dict[Name, Seat]
+
+    @property
+    def fingerprint(self) -> str:
+        return format_fingerprint(hashlib.sha256(self.model_dump_json().encode()).digest())
+
+    @property
+    def inboxes(self) -> tuple[str, ...]:
+        """Sites that take messages for this one, in the order in which senders try them."""
+        return (self.site, *self.via) if self.url else self.via
+
+    def describe(self) -> str:
+        """Say what the site runs and how it is reached."""
+        reached = [*([self.url] if self.url else []), *(f"via {name}" for name in self.via)]
+        return f"{', '.join(self.seats) or 'relay'}; {', '.join(reached)}"
+
+
+class MemberList(Record):
+    """The cards of all members. The organiser signs it; a higher version replaces a lower one."""
+
+    version: Count
+    cards: tuple[Card, ...]
+
+
+class Members:
+    """The members of a federation as one site knows them.
+
+    A removal applies at once; a new or changed card only when the operator has confirmed it.
+
+    Args:
+        fingerprint: SHA-256 of the terms
+        organiser: key that signs the member list
+        confirmed: fingerprints of the cards that the operator has confirmed
+
+    Attributes:
+        cards: the confirmed cards of the newest list, by site
+        pending: its other cards, by site
+
+    Raises:
+        ValueError: if the organiser has not signed the list
+    """
+
+    def __init__(
+        self, fingerprint: bytes, organiser: bytes, signed: Signed, confirmed: Collection[str] = ()
+    ) -> None:
+        self.fingerprint, self.organiser, self.signed = fingerprint, organiser, signed
+        self.listed = signed.open(MemberList, organiser, fingerprint)
+        self.confirm(confirmed)
+
+    def confirm(self, confirmed: Collection[str]) -> None:
+        """Replace the fingerprints of the confirmed cards."""
+        self.confirmed, cards = frozenset(confirmed), self.listed.cards
+        self.cards = {card.site: card for card in cards if card.fingerprint in self.confirmed}
+        self.pending = {card.site: card for card in cards if card.site not in self.cards}
+        self._by_certificate = {card.certificate: card for card in self.cards.values()}
+        self._by_seat = {name: card for card in self.cards.values() for name in card.seats}
+
+    def update(self, signed: Signed) -> bool:
+        """Adopt a member list if it is valid and newer; return whether it was adopted."""
+        try:
+            listed = signed.open(MemberList, self.organiser, self.fingerprint)
+        except ValueError:
+            return False
+        if listed.version <= self.listed.version:
+            return False
+        self.signed, self.listed = signed, listed
+        self.confirm(self.confirmed)
+        return True
+
+    def identify(self, certificate: bytes | None) -> Card | None:
+        """Return the member that has exactly this certificate."""
+        return self._by_certificate.get(certificate or b"")
+
+    def find_owner(self, participant: str) -> Card | None:
+        """Return the member that runs a twin or the cloud; None if the seat is vacant."""
+        return self._by_seat.get(participant)
+
+    @property
+    def seats(self) -> dict[str, Seat]:
+        """All seats that are taken, by the name of the twin or the cloud."""
+        return {name: card.seats[name] for name, card in self._by_seat.items()}
+
+    def make_key_ring(self) -> KeyRing:
+        """Return the keys of all participants, bound to these terms."""
+        public = {
+            name: PublicKeys(seat.signing, seat.exchange) for name, seat in self.seats.items()
+        }
+        return KeyRing(public, self.fingerprint)
+
+
+def read_card(path: Path) -> Card:
+    """Read a card that `p2pftl site init` wrote.
+
+    Raises:
+        UsageError: E641
+    """
+    try:
+        if path.is_file() and path.stat().st_size <= MAX_CARD_BYTES:
+            return Card.model_validate_json(path.read_bytes())
+        problem = "is not a card" if path.exists() else "no such file"
+    except (OSError, ValueError):
+        problem = "is not a card, or is damaged"
+    fix = f"give the NAME{CARD_SUFFIX} that p2pftl site init wrote"
+    raise UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)
+
+
+def check_cards(cards: Sequence[Card], seats: Collection[str]) -> None:
+    """Check that the cards fit each other and the participants `seats` of the scenario.
+
+    Raises:
+        UsageError: E641
+    """
+
+    def refuse(problem: str, fix: str) -> UsageError:
+        return UsageError(codes.INVALID_FEDERATION, problem, fix=fix)
+
+    for kind, values in {
+        "site name": [card.site for card in cards],
+        "twin or cloud": [name for card in cards for name in card.seats],
+    }.items():
+        if twice := [value for value, count in Counter(values).items() if count > 1]:
+            raise refuse(f"two cards have the {kind} {twice[0]}", "keep one, or rename one")
+    if len({card.certificate for card in cards}) < len(cards):
+        raise refuse("two cards have the same certificate", "run p2pftl site init at each site")
+    listening = [card.site for card in cards if card.url]
+    for card in cards:
+        for name in sorted(card.seats.keys() - set(seats)):
+            problem = f"{card.site} runs {name}, which is not in the scenario"
+            raise refuse(problem, suggest_name(name, seats))
+        if not set(card.inboxes) & set(listening):
+            problem = f"{card.site} has no inbox: {', '.join(card.via)} is no member with a url"
+            raise refuse(problem, f"sites with a url: {', '.join(listening) or 'none'}")

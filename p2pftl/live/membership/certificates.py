@@ -1,0 +1,79 @@
+"""Self-signed certificates and TLS contexts. The member list is the only trust store."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from p2pftl.atomic_write import write_atomically
+
+# So long that no wrong clock can lock a site out. A certificate ends with its site's removal.
+VALIDITY = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
+
+
+def write_identity(file: Path, site: str) -> None:
+    """Write a new P-256 key and its certificate to one PEM file, readable by its owner only."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    # OpenSSL finds a trusted certificate by its subject, so a new key needs a new one.
+    subject = f"{site[:40]} {os.urandom(8).hex()}"
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, subject)])
+    certificate = (
+        x509.CertificateBuilder(
+            name, name, key.public_key(), x509.random_serial_number(), *VALIDITY
+        )
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .sign(key, hashes.SHA256())
+    )
+    pem = serialization.Encoding.PEM
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    write_atomically(file, [secret, certificate.public_bytes(pem)], mode=0o600, durable=True)
+
+
+def read_certificate(file: Path) -> bytes:
+    """Return the certificate in an identity file, in DER format.
+
+    Raises:
+        OSError: if the file cannot be read
+        ValueError: if it has no certificate
+    """
+    certificate = x509.load_pem_x509_certificate(file.read_bytes())
+    return certificate.public_bytes(serialization.Encoding.DER)
+
+
+def check_certificate(der: bytes) -> bytes:
+    """Return a certificate if OpenSSL can trust it and it cannot vouch for others.
+
+    Raises:
+        ValueError: otherwise
+    """
+    try:
+        extensions = x509.load_der_x509_certificate(der).extensions
+        is_authority = extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=der)
+    except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.InvalidVersion, ssl.SSLError):
+        raise ValueError("unusable certificate") from None
+    if is_authority:
+        raise ValueError("certificate of an authority")
+    return der
+
+
+def make_tls_context(identity: Path, trusted: bytes, *, is_server: bool) -> ssl.SSLContext:
+    """Return a context for mutual TLS 1.3.
+
+    Args:
+        identity: file from `write_identity`
+        trusted: the certificates that the other end may have, DER, one after the other
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # a site is known by its whole certificate, not by a name
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_cert_chain(identity)
+    context.load_verify_locations(cadata=trusted)
+    return context

@@ -1,0 +1,254 @@
+"""Check the terms against a site's limits, show them, and keep the operator's consent.
+
+All of this reads the scenario as plain values, because loading it would run its Python files.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from p2pftl import codes
+from p2pftl.atomic_write import make_private_folder, write_atomically
+from p2pftl.errors import UsageError
+from p2pftl.live.membership.cards import Members
+from p2pftl.live.membership.federation_file import FederationFile, Terms
+from p2pftl.live.membership.records import Record, Signed, format_fingerprint
+from p2pftl.live.membership.site import Site
+from p2pftl.policy_files import CODE_FOLDER
+from p2pftl.scenario.load import iterate_texts
+from p2pftl.scenario.parsing.dataclass_forms import PATH_KEYS
+from p2pftl.scenario.parsing.yaml_text import KeyPath
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
+
+LOCAL_KEYS = ("sinks", "security", "source", "variants", "seeds", "tune")
+"""Keys that would write, read or load something at a site, so that no terms may have them."""
+
+
+class Consent(Record):
+    """The operator's consent to one federation.
+
+    Attributes:
+        cards: fingerprints of the confirmed cards
+    """
+
+    given_at: datetime
+    terms: Terms
+    cards: tuple[str, ...]
+
+
+class ConsentStore:
+    """The consent to one federation and its newest member list, which a running node rereads."""
+
+    def __init__(self, site: Site, terms: Terms) -> None:
+        self.terms = terms
+        self._file = site.folder / "consents" / f"{format_fingerprint(terms.fingerprint)}.json"
+        self._members_file = self._file.with_suffix(".members")
+
+    @property
+    def is_given(self) -> bool:
+        return self._file.exists()
+
+    def confirm(self, cards: Iterable[str]) -> None:
+        """Give consent to the terms, and add the fingerprints of confirmed cards."""
+        earlier = _read_consent(self._file) if self.is_given else None
+        consent = Consent(
+            given_at=earlier.given_at if earlier else datetime.now(UTC),
+            terms=self.terms,
+            cards=tuple(sorted({*cards, *(earlier.cards if earlier else ())})),
+        )
+        self._write(self._file, consent)
+
+    def refresh(self, members: Members) -> None:
+        """Apply the saved confirmations to `members`; keep the newer of the two member lists.
+
+        Raises:
+            P2pftlError: E640 if a file is damaged, E509 if the disk is full
+        """
+        saved = self._read_members()
+        if saved:
+            members.update(saved)
+        confirmed = _read_consent(self._file).cards if self.is_given else ()
+        if frozenset(confirmed) != members.confirmed:
+            members.confirm(confirmed)
+        if saved != members.signed:
+            self._write(self._members_file, members.signed)
+
+    def load_members(self) -> Members:
+        """Return the saved member list with the confirmations."""
+        signed = self._read_members()
+        if signed is None:
+            raise _refuse_damaged(self._members_file)
+        members = Members(self.terms.fingerprint, self.terms.organiser, signed)
+        self.refresh(members)
+        return members
+
+    def _read_members(self) -> Signed | None:
+        try:
+            return Signed.model_validate_json(self._members_file.read_bytes())
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError):
+            raise _refuse_damaged(self._members_file) from None
+
+    def _write(self, file: Path, record: Record) -> None:
+        with translate_disk_errors("the consent"):
+            make_private_folder(file.parent)
+            write_atomically(file, record.model_dump_json(indent=2), durable=True)
+
+
+def list_consents(site: Site) -> list[ConsentStore]:
+    """Return the federations that a site has agreed to, the oldest consent first."""
+    consents = [_read_consent(file) for file in site.folder.glob("consents/*.json")]
+    consents.sort(key=lambda consent: consent.given_at)
+    return [ConsentStore(site, consent.terms) for consent in consents]
+
+
+def check_fingerprint(typed: str, expected: str, subject: str) -> None:
+    """Raise E643 unless `typed` is `expected`; case, spaces and hyphens do not count."""
+    if re.sub(r"[\s-]", "", typed.lower()) != expected.replace("-", ""):
+        problem = f"{'this is not' if typed else 'consent needs'} the fingerprint of {subject}"
+        fix = "ask its sender for it by telephone, and type it or give --accept FINGERPRINT"
+        raise UsageError(codes.NO_CONSENT, problem, fix=fix)
+
+
+def check_terms(file: FederationFile, site: Site) -> None:
+    """Check that the terms reach nothing outside their file, and respect the site's limits.
+
+    Raises:
+        UsageError: E641 if they name a path or a sink, E644 if they exceed a limit
+    """
+    scenario, limits = file.scenario.value, site.config.limits
+    for key in ("data", "compute", "checkpoint"):
+        if not isinstance(_look_up(scenario, key), dict):
+            raise _refuse_terms(file, f"its scenario lacks {key}")
+    for key in scenario.keys() & {*LOCAL_KEYS}:
+        raise _refuse_terms(file, f"its scenario sets {key}, which only a site may choose")
+    for path, text in find_paths(scenario):
+        if text not in file.terms.files:
+            raise _refuse_terms(file, f"{'.'.join(map(str, path))} points outside the file")
+
+    def refuse(problem: str, fix: str) -> UsageError:
+        return UsageError(codes.SITE_LIMIT, problem, where=str(site.folder / "site.yaml"), fix=fix)
+
+    if site.config.seats:  # a relay never loads the scenario
+        for name, approval in _list_code(file).items():
+            if approval not in limits.code:
+                problem = f"the federation runs the code {name}, which this site has not approved"
+                raise refuse(
+                    problem, f"review it (unzip the file), then add {approval} to limits.code"
+                )
+    if not site.config.twins:
+        return
+    if limits.require_secure_aggregation and _look_up(scenario, "secure_aggregation") is None:
+        problem = "this site requires secure aggregation, and the federation has none"
+        raise refuse(problem, "ask the organiser to add secure_aggregation")
+    epsilon, delta = (_look_up(scenario, "privacy", key) for key in ("epsilon", "delta"))
+    if limits.max_epsilon is not None and not (
+        _is_at_most(epsilon, limits.max_epsilon)
+        and _is_at_most(delta, limits.max_delta)
+        and _look_up(scenario, "privacy", "unit") == "patient"
+    ):
+        wanted = f"epsilon {limits.max_epsilon:g} and delta {limits.max_delta:g} per patient"
+        problem = f"this site allows at most {wanted}; the federation has {_describe_privacy(file)}"
+        raise refuse(problem, "ask the organiser to change privacy")
+
+
+def find_paths(scenario: Any) -> Iterator[tuple[KeyPath, str]]:
+    """Yield key and value of each text in the plain values of a scenario that names a file."""
+    for path, text in iterate_texts(scenario):
+        if path[-1] in (*PATH_KEYS, "weights") or text.endswith(".safetensors"):
+            yield path, text
+
+
+def describe_terms(file: FederationFile, members: Members, site: Site) -> list[tuple[str, str]]:
+    """Return title and text of everything that the operator agrees to."""
+    terms, scenario, cards = file.terms, file.scenario.value, members.listed.cards
+    rows = [("federation", f"{terms.name}: {terms.outline.rounds} rounds, until {terms.ends}")]
+    for index, card in enumerate(cards):
+        roles = " (organiser)" * (card.key == terms.organiser)
+        roles += " (this site)" * (card.site == site.config.name)
+        text = f"{card.site}{roles}: {card.describe()}; card {card.fingerprint}"
+        rows.append(("" if index else "members", text))
+    if vacant := terms.outline.receivers.keys() - {name for card in cards for name in card.seats}:
+        rows.append(("vacant", f"{', '.join(sorted(vacant))}; a site joins only if you confirm it"))
+    declared = [_look_up(scenario, "data", key) for key in ("classes", "targets", "structures")]
+    names = next((value for value in declared if value and isinstance(value, list | dict)), ())
+    rows.append(("task", f"{_look_up(scenario, 'task', 'use')}: {', '.join(map(str, names))}"))
+    code = [
+        name if name == key else f"{name} (SHA-256 {key})" for name, key in _list_code(file).items()
+    ]
+    rows += [
+        ("code", ", ".join(code) or "none besides p2pftl"),
+        ("privacy", _describe_privacy(file)),
+    ]
+    leaving = _list_outgoing(file, site)
+    return rows + [("" if index else "leaves", text) for index, text in enumerate(leaving)]
+
+
+def _list_outgoing(file: FederationFile, site: Site) -> Iterator[str]:
+    outline, scenario = file.terms.outline, file.scenario.value
+    is_secure = _look_up(scenario, "secure_aggregation") is not None
+    for name in site.config.seats:
+        receivers = ", ".join(outline.receivers[name]) or "nobody"
+        seen = "only as part of a sum" if is_secure else "encrypted for them"
+        yield f"{name}: up to {outline.shared:,} model parameters per round, to {receivers}, {seen}"
+    if site.config.twins:
+        yield "the number of training images, and progress, speed and errors, to all members"
+        shares = site.config.limits.share_scores
+        yield "test scores and confusion matrix, to all members" if shares else "no scores"
+        yield "no image, label, file name or private key"
+    else:
+        yield "this site's status, and the encrypted messages that it keeps for others"
+
+
+def _describe_privacy(file: FederationFile) -> str:
+    privacy = _look_up(file.scenario.value, "privacy")
+    if not isinstance(privacy, dict):
+        return "no differential privacy: model parameters can reveal information about patients"
+    epsilon = privacy.get("epsilon") or "unlimited"
+    return (
+        f"DP-SGD with epsilon {epsilon} and delta {privacy.get('delta')} per {privacy.get('unit')}"
+    )
+
+
+def _list_code(file: FederationFile) -> dict[str, str]:
+    """Return each Python file and each network of a package, with the text that approves it."""
+    files = file.terms.files
+    code = {name: files[name] for name in files if name.startswith(f"{CODE_FOLDER}/")}
+    for path, text in iterate_texts(file.scenario.value):
+        may_name_code = path[0] != "data" or path[-1] == "use"
+        stem, colon, _ = text.partition(":")
+        if may_name_code and colon and f"{CODE_FOLDER}/{stem}.py" not in code:
+            code[text] = text
+    return code
+
+
+def _look_up(value: Any, *path: str) -> Any:
+    for key in path:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value
+
+
+def _is_at_most(value: Any, limit: float) -> bool:
+    return type(value) in (int, float) and bool(value <= limit)
+
+
+def _read_consent(file: Path) -> Consent:
+    try:
+        return Consent.model_validate_json(file.read_bytes())
+    except (OSError, ValueError):
+        raise _refuse_damaged(file) from None
+
+
+def _refuse_damaged(file: Path) -> UsageError:
+    fix = "remove it, and run the federation file again"
+    return UsageError(codes.INVALID_SITE, "cannot be read", where=str(file), fix=fix)
+
+
+def _refuse_terms(file: FederationFile, problem: str) -> UsageError:
+    fix = "p2pftl federate never writes that: do not use this file"
+    return UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)

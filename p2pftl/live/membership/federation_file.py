@@ -1,0 +1,190 @@
+"""The federation file: a zip file with the terms, which never change, and the member list."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import os
+import shutil
+import zipfile
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import date
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
+
+from p2pftl import codes
+from p2pftl.atomic_write import make_private_folder, write_atomically
+from p2pftl.errors import UsageError
+from p2pftl.live.membership.cards import MemberList, Members, check_cards
+from p2pftl.live.membership.records import RELEASE, Count, Key, Name, Record, Signed
+from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, Document, parse_yaml
+
+FEDERATION_SUFFIX = ".federation"
+SCENARIO_ENTRY = "scenario.yaml"
+_TERMS_ENTRY, _MEMBERS_ENTRY = "terms.json", "members.json"
+_MAX_RECORD_BYTES = 1 << 24
+_EntryName = Annotated[str, Field(pattern=r"^(scenario\.yaml|(code|files)/\w[\w.-]{0,127})$")]
+
+
+class Outline(Record):
+    """Facts of the scenario that a site needs before it may load it, and checks afterwards.
+
+    Attributes:
+        receivers: who may get the models of each twin, and of the cloud
+        shared: most parameters that a message holds
+        deadline: longest wait for a partner, s
+        start_with: see `LiveSection`
+    """
+
+    rounds: Count
+    receivers: dict[Name, tuple[Name, ...]]
+    shared: Count
+    deadline: Annotated[float, Field(gt=0, le=1e9)]
+    start_with: Count | None
+
+    @property
+    def message_bytes(self) -> int:
+        """Upper bound for a message: 8 bytes per value, with header, signatures and encryption."""
+        return 8 * self.shared + (1 << 16)
+
+
+class Terms(Record):
+    """What the sites agree on. The SHA-256 of these terms is the federation's fingerprint.
+
+    Attributes:
+        release: see `RELEASE`
+        organiser: key that signs the member list
+        ends: last day on which nodes run, UTC
+        salt: random, so that no two federations have the same fingerprint
+        files: SHA-256 of the scenario, of its Python files and of its weights, by entry
+    """
+
+    name: Name
+    release: Annotated[str, Field(pattern=r"^[0-9]{1,4}\.[0-9]{1,4}$")]
+    organiser: Key
+    ends: date
+    salt: Key
+    outline: Outline
+    files: dict[_EntryName, Annotated[str, Field(pattern="^[0-9a-f]{64}$")]]
+
+    @property
+    def fingerprint(self) -> bytes:
+        return hashlib.sha256(self.model_dump_json().encode()).digest()
+
+
+@dataclass(frozen=True)
+class FederationFile:
+    """A federation file whose hashes and signature were checked. Nothing in it has been run."""
+
+    path: Path
+    terms: Terms
+    members: Signed
+    scenario: Document
+
+    def list_members(self) -> Members:
+        """Return the members in the file, none of them confirmed."""
+        return Members(self.terms.fingerprint, self.terms.organiser, self.members)
+
+    def extract(self, folder: Path) -> None:
+        """Write the files of the terms to `folder`, and remove all others there.
+
+        Raises:
+            UsageError: E641 if the file was changed since it was read
+            OSError: if a file cannot be written
+        """
+        shutil.rmtree(folder, ignore_errors=True)
+        with zipfile.ZipFile(self.path) as archive:
+            for entry, expected in self.terms.files.items():
+                make_private_folder((folder / entry).parent)
+                with archive.open(entry) as source, (folder / entry).open("w+b") as copy:
+                    shutil.copyfileobj(source, copy)
+                    copy.seek(0)
+                    if hashlib.file_digest(copy, "sha256").hexdigest() != expected:
+                        raise _refuse(self.path, f"{entry} was altered")
+
+    def replace_members(self, members: Signed) -> None:
+        """Write the file again with another member list."""
+        with zipfile.ZipFile(self.path) as archive:
+            files = {entry: archive.read(entry) for entry in self.terms.files}
+        write_federation(self.path, self.terms, files, members)
+
+
+def write_federation(path: Path, terms: Terms, files: Mapping[str, bytes], members: Signed) -> None:
+    """Write a federation file.
+
+    Raises:
+        UsageError: E510
+    """
+    content = io.BytesIO()
+    with zipfile.ZipFile(content, "w") as archive:
+        archive.writestr(_TERMS_ENTRY, terms.model_dump_json(indent=2))
+        archive.writestr(_MEMBERS_ENTRY, members.model_dump_json())
+        for entry, data in files.items():
+            archive.writestr(entry, data)
+    try:
+        write_atomically(path, content.getbuffer(), durable=True)
+    except OSError as error:
+        problem = f"cannot be written: {os.strerror(error.errno or 0).lower()}"
+        raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=str(path)) from None
+
+
+def read_federation(path: Path) -> FederationFile:
+    """Read and check a federation file, without loading its scenario.
+
+    Raises:
+        P2pftlError: E641 if it is damaged or altered, E647 if it is for another version of p2pftl
+    """
+    if not path.is_file():
+        raise _refuse(path, "no such file")
+    try:
+        with zipfile.ZipFile(path) as archive:
+            # Without compression no entry is larger than the file, so none can fill the disk.
+            infos = archive.infolist()
+            is_stored = all(info.compress_type == zipfile.ZIP_STORED for info in infos)
+            if not is_stored or sum(info.file_size for info in infos) > path.stat().st_size:
+                raise _refuse(path, "was packed again")
+            terms = Terms.model_validate_json(_read_entry(archive, _TERMS_ENTRY, _MAX_RECORD_BYTES))
+            members = _read_entry(archive, _MEMBERS_ENTRY, _MAX_RECORD_BYTES)
+            signed = Signed.model_validate_json(members)
+            _check_entries(path, archive, terms)
+            text = _read_entry(archive, SCENARIO_ENTRY, MAX_BYTES).decode()
+    except (OSError, ValueError, KeyError, EOFError, RuntimeError, zipfile.BadZipFile, zlib.error):
+        raise _refuse(path, "is not a federation file, or is damaged") from None
+    try:
+        cards = signed.open(MemberList, terms.organiser, terms.fingerprint).cards
+    except ValueError:
+        raise _refuse(path, "terms or members are not those that the organiser signed") from None
+    if terms.release != RELEASE:
+        problem = f"is for p2pftl {terms.release}, and this is {RELEASE}"
+        fix = f"install version {terms.release}, or ask the organiser for a new federation"
+        raise UsageError(codes.OTHER_FEDERATION, problem, where=str(path), fix=fix)
+    check_cards(cards, terms.outline.receivers)
+    return FederationFile(path, terms, signed, parse_yaml(text, f"{path.name}/{SCENARIO_ENTRY}"))
+
+
+def _read_entry(archive: zipfile.ZipFile, entry: str, limit: int) -> bytes:
+    if archive.getinfo(entry).file_size > limit:
+        raise ValueError("too large")
+    return archive.read(entry)
+
+
+def _check_entries(path: Path, archive: zipfile.ZipFile, terms: Terms) -> None:
+    expected_entries = [_TERMS_ENTRY, _MEMBERS_ENTRY, *terms.files]
+    if sorted(archive.namelist()) != sorted(expected_entries) or SCENARIO_ENTRY not in terms.files:
+        raise _refuse(path, "has other files than its terms list")
+    for entry, expected in terms.files.items():
+        digest = hashlib.sha256()
+        with archive.open(entry) as file:
+            while piece := file.read(1 << 20):
+                digest.update(piece)
+        if digest.hexdigest() != expected:
+            raise _refuse(path, f"{entry} was altered")
+
+
+def _refuse(path: Path, problem: str) -> UsageError:
+    fix = "ask the organiser for the file"
+    return UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)

@@ -1,0 +1,271 @@
+"""The folder of a site: `site.yaml`, private keys, consents and the runs of its federations."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, field
+from functools import cached_property
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Annotated, Any, Literal
+from urllib.parse import urlsplit
+
+from annotated_types import Ge, Gt, Interval, Lt
+from pydantic import ValidationError
+
+from p2pftl import codes
+from p2pftl.atomic_write import make_private_folder, write_atomically
+from p2pftl.errors import UsageError
+from p2pftl.events import SinkPolicy
+from p2pftl.live.membership.cards import URL_PATTERN, Card, Seat
+from p2pftl.live.membership.certificates import make_tls_context, read_certificate, write_identity
+from p2pftl.protocol.security.key_files import check_permissions, read_private_keys, write_key_files
+from p2pftl.protocol.security.keys import PrivateKeys
+from p2pftl.scenario.parsing.dataclass_forms import Policy, Section, fill_form
+from p2pftl.scenario.parsing.error_messages import explain_validation_error
+from p2pftl.scenario.parsing.yaml_text import Document, parse_yaml, read_document
+from p2pftl.scenario.schema import NAME_PATTERN
+from p2pftl.scenario.serialize import dump_yaml
+from p2pftl.world.topology import CLOUD
+
+SITE_FILE = "site.yaml"
+DEFAULT_MAX_SAMPLES = 100_000
+_LIMITS_TEXT = """\
+metrics_port: 0             # Prometheus metrics on 127.0.0.1; 0 for any free port, null for none
+limits:                     # no federation can lift these
+  code: []                  # SHA-256 of each Python file, or MODULE:NAME, that may run here
+  max_epsilon: null         # a number demands differential privacy, summed over all federations
+  require_secure_aggregation: false
+  share_scores: {share_scores:<11} # whether the other sites see this site's test scores
+"""
+
+
+@dataclass(frozen=True)
+class SiteTwin:
+    """Location of the data of one twin. The keys are those of the scenario's `data`.
+
+    Attributes:
+        path: folder or file with its images
+        manifest: table of its images and labels
+        boxes: folder with Pascal VOC files
+        annotations: COCO file
+        max_samples: most training samples that it will ever have; others refuse a higher claim
+    """
+
+    path: str | None = None
+    manifest: str | None = None
+    boxes: str | None = None
+    annotations: str | None = None
+    max_samples: Annotated[int, Interval(ge=1, le=10**9)] = DEFAULT_MAX_SAMPLES
+
+
+@dataclass(frozen=True)
+class SiteLimits:
+    """Limits that no federation can lift.
+
+    Attributes:
+        code: SHA-256 of each Python file, or MODULE:NAME of each network, that may run here
+        max_epsilon: most privacy that the patients of one data folder may lose in all federations
+            together, null for no limit
+        max_delta: largest delta of a federation under `max_epsilon`
+        require_secure_aggregation: whether other sites may see only sums of models
+        share_scores: whether the other sites see the test scores of this site
+    """
+
+    code: tuple[str, ...] = ()
+    max_epsilon: Annotated[float, Gt(0)] | None = None
+    max_delta: Annotated[float, Gt(0), Lt(1)] = 1e-5
+    require_secure_aggregation: bool = False
+    share_scores: bool = False
+
+
+@dataclass(frozen=True)
+class SiteConfig:
+    """Settings of a site. After a change of the first six, the organiser needs a new card.
+
+    Attributes:
+        name: name of the site
+        url: where other sites reach this one, null if it only dials out
+        via: sites that keep an inbox for this one
+        twins: data of each twin
+        cloud: whether this site runs the cloud
+        listen: HOST:PORT to bind; null for the port of `url` on all interfaces
+        proxy: HTTP proxy for all outgoing connections
+        device: cpu, cuda, or auto for the GPU if there is one
+        metrics_port: port of the Prometheus metrics on loopback; 0 for any, null for none
+        limits: limits that no federation can lift
+        sinks: further outputs for the events, such as tensorboard
+
+    Raises:
+        UsageError: E640 if the settings are malformed or contradict each other
+    """
+
+    name: str
+    url: str | None = None
+    via: tuple[str, ...] = ()
+    twins: dict[str, Annotated[SiteTwin, Section()]] = field(default_factory=dict)
+    cloud: bool = False
+    listen: str | None = None
+    proxy: str | None = None
+    device: Literal["cpu", "cuda", "auto"] = "auto"
+    metrics_port: Annotated[int, Ge(0), Lt(65536)] | None = 0
+    limits: Annotated[SiteLimits, Section()] = field(default_factory=SiteLimits)
+    sinks: tuple[Annotated[SinkPolicy, Policy("sink")], ...] = ()
+
+    def __post_init__(self) -> None:
+        names = (self.name, *self.via, *self.twins)
+        odd = [name for name in names if not NAME_PATTERN.fullmatch(name)]
+        has_url = re.fullmatch(URL_PATTERN, self.url or "") and _split_address(self.url, 443)
+        proxy = self.proxy or ""
+        for is_wrong, problem, fix in (
+            (odd, f"{odd[:1]} is no name", "use up to 64 letters, digits, '.', '_' and '-'"),
+            (CLOUD in self.twins, f"a twin cannot be called {CLOUD}", "use --cloud"),
+            (self.url and not has_url, "url is not https://HOST[:PORT]", "give no path"),
+            (not (self.url or self.via), "no site could reach this one", "give --url or --via"),
+            (self.name in self.via, "via names the site itself", "name another site"),
+            (self.listen and not self.url, "listen needs a url", "give --url"),
+            (
+                self.listen and not _split_address(f"//{self.listen}", None),
+                "listen is not HOST:PORT",
+                "for example 0.0.0.0:8443",
+            ),
+            (
+                proxy and not (proxy.startswith("http://") and _split_address(proxy, 80)),
+                "proxy is not http://HOST:PORT",
+                "for example http://proxy:3128",
+            ),
+            (not (self.url or self.seats), "the site would do nothing", "give --twin NAME=FOLDER"),
+        ):
+            if is_wrong:
+                raise UsageError(codes.INVALID_SITE, problem, fix=fix)
+
+    @property
+    def seats(self) -> tuple[str, ...]:
+        """Names of the site's twins, and of the cloud if it runs that."""
+        return (*self.twins, CLOUD) if self.cloud else tuple(self.twins)
+
+    @property
+    def bind_address(self) -> tuple[str | None, int] | None:
+        """Host (None for all interfaces) and port to listen on; None without a url."""
+        if self.listen:
+            return _split_address(f"//{self.listen}", None)
+        address = _split_address(self.url, 443)
+        return address and (address[0] if _is_loopback(address[0]) else None, address[1])
+
+
+@dataclass(frozen=True)
+class Site:
+    """A site folder, which only its owner can read."""
+
+    folder: Path
+    config: SiteConfig
+
+    @property
+    def keys_folder(self) -> Path:
+        """Folder with the keys of the twins and the cloud."""
+        return self.folder / "keys"
+
+    @property
+    def identity_file(self) -> Path:
+        """File with the TLS key and certificate."""
+        return self.keys_folder / "site" / "tls.pem"
+
+    @cached_property
+    def keys(self) -> PrivateKeys:
+        """Keys of the site itself: one signs its status, the other keys the split of patients."""
+        return read_private_keys(self.identity_file.parent, "site")
+
+    def make_card(self) -> Card:
+        """Return the site's card.
+
+        Raises:
+            UsageError: E608 if a key file is missing, damaged or open to others
+        """
+        config, file, seats = self.config, self.identity_file, {}
+        for name in config.seats:
+            keys = read_private_keys(self.keys_folder, name).derive_public_keys()
+            most = config.twins[name].max_samples if name != CLOUD else 0
+            seats[name] = Seat(signing=keys.signing, exchange=keys.exchange, max_samples=most)
+        try:
+            check_permissions(file)
+            certificate = read_certificate(file)
+            make_tls_context(file, certificate, is_server=True)
+        except (OSError, ValueError):
+            problem, fix = "is missing or damaged", "restore it, or make a new site"
+            raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(file), fix=fix) from None
+        key = self.keys.derive_public_keys().signing
+        return Card(
+            site=config.name, url=config.url, via=config.via, certificate=certificate, key=key,
+            seats=seats,
+        )  # fmt: skip
+
+    def add_missing_keys(self) -> None:
+        """Make keys for the twins of `site.yaml` that have none."""
+        for name in self.config.seats:
+            if not os.path.lexists(self.keys_folder / f"{name}.key"):
+                write_key_files(self.keys_folder, name, PrivateKeys())
+
+
+def create_site(folder: Path, settings: dict[str, Any], *, share_scores: bool = False) -> Site:
+    """Create a site folder with new keys.
+
+    Args:
+        settings: keys of `SiteConfig` as plain values, without `metrics_port` and `limits`
+
+    Raises:
+        P2pftlError: E601 if the folder is not empty, E640 for invalid settings, E510 if it cannot
+            be written
+    """
+    text = dump_yaml(settings) + _LIMITS_TEXT.format(share_scores=str(share_scores).lower())
+    site = Site(folder.absolute(), _parse_config(parse_yaml(text, "", fixed_place=""), folder))
+    try:
+        if os.path.lexists(folder) and (not folder.is_dir() or any(folder.iterdir())):
+            fix = "keys are never written over: edit its site.yaml, or choose another --site"
+            raise UsageError(codes.OUTPUT_EXISTS, "is not empty", where=str(folder), fix=fix)
+        make_private_folder(folder)
+        folder.chmod(0o700)
+        site.add_missing_keys()
+        write_key_files(site.identity_file.parent, "site", PrivateKeys())
+        write_identity(site.identity_file, site.config.name)
+        write_atomically(folder / SITE_FILE, text, mode=0o600, durable=True)
+    except OSError as error:
+        problem = f"cannot be written: {os.strerror(error.errno or 0).lower()}"
+        raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=str(folder)) from None
+    return site
+
+
+def open_site(folder: Path) -> Site:
+    """Read the settings of a site.
+
+    Raises:
+        P2pftlError: E640 if there is no site, E1xx for an error in `site.yaml`
+    """
+    if not os.path.isfile(folder / SITE_FILE):
+        fix = "make one with p2pftl site init, or name it with --site"
+        raise UsageError(codes.INVALID_SITE, "no site that can be read", where=str(folder), fix=fix)
+    return Site(folder.absolute(), _parse_config(read_document(folder / SITE_FILE), folder))
+
+
+def _parse_config(document: Document, folder: Path) -> SiteConfig:
+    try:
+        config: SiteConfig = fill_form(SiteConfig, document.value, folder.absolute())
+    except ValidationError as error:
+        raise explain_validation_error(error, document) from None
+    return config
+
+
+def _split_address(url: str | None, default_port: int | None) -> tuple[str, int] | None:
+    try:
+        parts = urlsplit(url or "")
+        port = default_port if parts.port is None else parts.port
+    except ValueError:
+        return None
+    return (parts.hostname, port) if parts.hostname and port else None
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -1,0 +1,245 @@
+"""The client side of a site: deliver its messages, collect those held for it, and swap statuses."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import time
+from collections import Counter, defaultdict
+from contextlib import suppress
+from http import HTTPStatus
+from typing import BinaryIO
+
+from p2pftl.live.membership.cards import Card
+from p2pftl.live.network.remote import Remote, RequestFailed
+from p2pftl.live.network.spool import MessageId, QuotaExceeded, Spool
+from p2pftl.live.network.station import MAX_PIECE_BYTES, STALL_SECONDS, Signal, Station
+from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
+
+FIRST_PIECE_BYTES = 1 << 18
+QUICK_PIECE_SECONDS = 2.0  # pieces grow while they take less, so that none nears the time limit
+RETRY_SECONDS = 0.5
+MAX_UPLOADS_PER_SITE = 8
+MAX_LISTING_BYTES = 1 << 22
+SWAP_SECONDS = 2.0
+MIN_SWAP_GAP = 0.1
+
+
+class Courier:
+    """Dial out to every member that listens.
+
+    Args:
+        outbox: messages of this site's twins
+        tasks: group that runs its loops
+
+    Attributes:
+        problems: why the last swap with a site failed; "" if it succeeded
+        urgent: notify it to swap statuses at once
+    """
+
+    def __init__(
+        self, station: Station, outbox: Spool, proxy: str | None, tasks: asyncio.TaskGroup
+    ) -> None:
+        self.station, self.outbox, self._proxy, self._tasks = station, outbox, proxy, tasks
+        self.problems: dict[str, str] = {}
+        self.urgent = Signal()
+        self._remotes: dict[str, Remote] = {}
+        self._connections: dict[str, tuple[Card, asyncio.Task[None]]] = {}
+        self._senders: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self._uploads: dict[str, asyncio.Semaphore] = defaultdict(
+            lambda: asyncio.Semaphore(MAX_UPLOADS_PER_SITE)
+        )
+        self._piece_bytes: dict[str, int] = defaultdict(lambda: FIRST_PIECE_BYTES)
+        self._bytes: Counter[tuple[str, str]] = Counter()
+        self._seconds: dict[tuple[str, str], float] = defaultdict(float)
+
+    def connect_members(self) -> None:
+        """Keep in touch with exactly the current members, and send what is in the outbox."""
+        station = self.station
+        cards = {s: c for s, c in station.members.cards.items() if c.url and s != station.site}
+        for site, (card, task) in list(self._connections.items()):
+            if cards.get(site) != card:
+                task.cancel()
+                del self._connections[site], self._remotes[site]
+                self.problems.pop(site, None)
+        for site in cards.keys() - self._connections.keys():
+            remote = Remote(cards[site], station.identity, station.members.fingerprint, self._proxy)
+            self._remotes[site] = remote
+            self._connections[site] = cards[site], self._tasks.create_task(self._serve(remote))
+        for message in self.outbox.list_messages():
+            self.send(message)
+
+    def send(self, message: MessageId) -> None:
+        """Deliver a message that is in the outbox, after the earlier ones of its pair."""
+        self.outbox.drop_outdated(message)
+        sender = self._senders.get(message.pair)
+        if sender is None or sender.done():
+            self._senders[message.pair] = self._tasks.create_task(self._send_all(message.pair))
+
+    def measure_rates(self, sender: str) -> dict[str, float]:
+        """Return the bytes per second of a twin's undisturbed transfers, by receiver."""
+        pairs = [pair for pair in self._bytes if pair[1] == sender and self._seconds[pair]]
+        return {pair[0]: float(round(self._bytes[pair] / self._seconds[pair])) for pair in pairs}
+
+    async def swap_with_all(self) -> None:
+        """Swap statuses once with every member that listens."""
+        await asyncio.gather(*(self._swap(remote, 0) for remote in self._remotes.values()))
+
+    def stop(self) -> None:
+        """End all loops and transfers."""
+        for task in (*self._senders.values(), *(task for _, task in self._connections.values())):
+            task.cancel()
+
+    async def _serve(self, remote: Remote) -> None:
+        station = self.station
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._swap_forever(remote))
+                if remote.card.site in station.members.cards[station.site].via:
+                    tasks.create_task(self._collect_forever(remote))
+        finally:
+            await remote.close()
+
+    async def _swap_forever(self, remote: Remote) -> None:
+        known_version = 0
+        while True:
+            since = self.urgent.event
+            known_version = await self._swap(remote, known_version)
+            # With many listeners a status also arrives by way of the others.
+            seconds = max(SWAP_SECONDS, len(self._remotes) / 2)
+            await asyncio.sleep(MIN_SWAP_GAP * len(self._remotes))
+            await self.urgent.wait(min(seconds, self.station.board.absent_after / 4), since)
+
+    async def _swap(self, remote: Remote, known_version: int) -> int:
+        """Swap statuses; take and return the version of the other site's member list."""
+        board, site = self.station.board, remote.card.site
+        request = board.make_swap(known_version).model_dump_json().encode()
+        seconds = min(STALL_SECONDS, board.absent_after)
+        try:
+            body = await remote.call("POST", "/status", seconds, MAX_SWAP_BYTES, data=request)
+            reply = Swap.model_validate_json(body)
+        except (RequestFailed, ValueError) as error:
+            is_ours = isinstance(error, RequestFailed)
+            self.problems[site] = str(error) if is_ours else "its reply is malformed"
+            return 0
+        self.problems[site] = ""
+        board.take_swap(reply)
+        self.station.news.notify()
+        return reply.members_version
+
+    async def _send_all(self, pair: tuple[str, str]) -> None:
+        while waiting := [m for m in self.outbox.list_messages() if m.pair == pair]:
+            if await self._send(waiting[0]):
+                self.outbox.remove(waiting[0])
+            else:
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _send(self, message: MessageId) -> bool:
+        """Try the receiver's inboxes in order; return whether the message is dealt with."""
+        station, path = self.station, self.outbox.get_path(message)
+        card = station.members.find_owner(message.receiver)
+        if card is None:
+            return True
+        inboxes = (station.site,) if card.site == station.site else card.inboxes
+        # One that does not answer would hold the message up for a whole time limit.
+        for site in (site for site in inboxes if not self.problems.get(site)):
+            with suppress(RequestFailed, QuotaExceeded, OSError):
+                if site == station.site:
+                    station.inbox.make_room(message, path.stat().st_size)
+                    station.accept(site, message, path)
+                    return True
+                if remote := self._remotes.get(site):
+                    async with self._uploads[site]:
+                        with path.open("rb") as file:
+                            await self._upload(remote, message, file)
+                    return True
+        return False
+
+    async def _upload(self, remote: Remote, message: MessageId, file: BinaryIO) -> None:
+        """Send a message in pieces, and resume it as long as each attempt gets further."""
+        site, size = remote.card.site, file.seek(0, 2)
+        started, failed_at = time.monotonic(), None
+        offset = 0
+        # An empty piece asks how much of an earlier attempt has arrived.
+        asks = size > FIRST_PIECE_BYTES
+        while offset < size:
+            file.seek(offset)
+            piece, sent_at = file.read(0 if asks else self._piece_bytes[site]), time.monotonic()
+            try:
+                held = await _put_piece(remote, message, size, offset, piece)
+            except RequestFailed as error:
+                self._piece_bytes[site] = FIRST_PIECE_BYTES
+                if error.status or asks or offset == failed_at:
+                    raise
+                asks, failed_at = True, offset
+                continue
+            if piece and held <= offset:
+                raise RequestFailed("it does not keep the message")
+            if len(piece) == self._piece_bytes[site]:
+                is_quick = time.monotonic() - sent_at < QUICK_PIECE_SECONDS
+                grown = 2 * len(piece) if is_quick else len(piece) // 2
+                self._piece_bytes[site] = max(FIRST_PIECE_BYTES, min(grown, MAX_PIECE_BYTES))
+            asks, offset = False, held
+        if failed_at is None:
+            self._bytes[message.pair] += size
+            self._seconds[message.pair] += time.monotonic() - started
+
+    async def _collect_forever(self, remote: Remote) -> None:
+        while True:
+            try:
+                listing = await remote.call("GET", "/messages", STALL_SECONDS, MAX_LISTING_BYTES)
+            except RequestFailed:
+                listing = b""
+            lines = listing.decode(errors="replace").splitlines()
+            collected = [await self._collect(remote, line) for line in lines]
+            if not (collected and all(collected)):
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _collect(self, remote: Remote, line: str) -> bool:
+        """Fetch and delete the message in a line of a relay's list; return whether it is gone."""
+        station, site = self.station, remote.card.site
+        name, _, digits = line.partition(" ")
+        message = MessageId.parse(name)
+        if message is None or not (digits.isascii() and digits.isdigit() and len(digits) < 16):
+            return False
+        is_wanted = (
+            station.is_own(message.receiver)
+            and station.members.find_owner(message.sender) is not None
+            and 0 < int(digits) <= station.inbox.message_bytes
+            and not station.inbox.has_completed(site, message)
+        )
+        try:
+            if is_wanted:
+                await self._download(remote, message, int(digits))
+            await remote.call("DELETE", f"/messages/{message}", STALL_SECONDS, 0)
+        except (RequestFailed, QuotaExceeded, OSError):
+            return False
+        return True
+
+    async def _download(self, remote: Remote, message: MessageId, size: int) -> None:
+        part = self.station.inbox.open_part(remote.card.site, message, size)
+        if (held := part.stat().st_size) < size:
+            headers = {"Range": f"bytes={held}-"}
+            async with remote.open("GET", f"/messages/{message}", None, headers=headers) as reply:
+                if held and reply.status != HTTPStatus.PARTIAL_CONTENT:
+                    raise RequestFailed("it cannot resume")
+                with part.open("ab") as file:
+                    async for piece in reply.content.iter_any():
+                        if held + len(piece) > size:
+                            raise RequestFailed("its reply is too long")
+                        held += file.write(piece)
+        if held < size:
+            raise RequestFailed("its reply is too short")
+        self.station.accept(remote.card.site, message, part)
+
+
+async def _put_piece(
+    remote: Remote, message: MessageId, size: int, offset: int, piece: bytes
+) -> int:
+    """Send bytes of a message from `offset` on; return how many the other site holds now."""
+    path = f"/messages/{message}?size={size}&offset={offset}"
+    # aiohttp warns of large bodies unless they come as a file
+    reply = await remote.call("PUT", path, STALL_SECONDS, 16, data=io.BytesIO(piece))
+    if not reply.isdigit():
+        raise RequestFailed("its reply is malformed")
+    return int(reply)

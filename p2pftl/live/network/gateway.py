@@ -1,0 +1,249 @@
+"""The HTTPS server of a site: the only port that other sites reach.
+
+PUT    /messages/ID?size=S&offset=N   a piece of a message; replies with the bytes held
+GET    /messages                      long poll for the messages of the caller's twins
+GET    /messages/ID                   one of them, with Range to resume
+DELETE /messages/ID
+POST   /status                        swap the newest statuses and member list
+POST   /probe                         discard the body, to measure the bandwidth
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+
+from aiohttp import ClientPayloadError, web
+from aiohttp.http import HttpProcessingError
+
+from p2pftl import codes
+from p2pftl.errors import UsageError
+from p2pftl.live.membership.cards import Card
+from p2pftl.live.membership.certificates import make_tls_context
+from p2pftl.live.network.spool import MessageId, QuotaExceeded
+from p2pftl.live.network.station import (
+    FEDERATION_HEADER,
+    MAX_PIECE_BYTES,
+    POLL_SECONDS,
+    STALL_SECONDS,
+    Station,
+)
+from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
+
+MAX_CONNECTIONS_PER_SITE = 32
+_Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+# aiohttp would print a traceback for each malformed request, over the live view.
+_SILENT = logging.getLogger(__name__)
+_SILENT.disabled = True
+
+
+class Gateway:
+    """Serve the inboxes and statuses of a site to the members of its federation."""
+
+    def __init__(self, station: Station) -> None:
+        self.station = station
+        own = station.members.cards[station.site].certificate
+        self._tls = make_tls_context(station.identity, own, is_server=True)
+        self._swapping: set[str] = set()
+        app = web.Application(middlewares=[self._admit])
+        app.router.add_put("/messages/{id}", self._put_piece)
+        app.router.add_get("/messages", self._list_messages, allow_head=False)
+        app.router.add_get("/messages/{id}", self._get_message, allow_head=False)
+        app.router.add_delete("/messages/{id}", self._delete_message)
+        app.router.add_post("/status", self._swap_statuses)
+        app.router.add_post("/probe", self._probe)
+        self._runner = web.AppRunner(
+            app,
+            access_log=None,
+            logger=_SILENT,
+            auto_decompress=False,
+            handler_cancellation=True,
+            keepalive_timeout=2 * POLL_SECONDS,
+            shutdown_timeout=0.2,
+        )
+
+    async def start(self, host: str | None, port: int) -> None:
+        """Listen on a port; `host` None means all interfaces.
+
+        Raises:
+            UsageError: E603 if the port cannot be used
+        """
+        self.trust_members()
+        await self._runner.setup()
+        try:
+            await web.TCPSite(self._runner, host, port, ssl_context=self._tls).start()
+        except OSError as error:
+            reason = (
+                os.strerror(number).lower() if (number := error.errno or 0) > 0 else "unknown host"
+            )
+            problem = f"cannot listen on {host or '*'}:{port}: {reason}"
+            fix = (
+                "free the port, or set listen: HOST:PORT in site.yaml; below 1024 needs privileges"
+            )
+            raise UsageError(codes.PORT_UNAVAILABLE, problem, fix=fix) from None
+
+    async def stop(self) -> None:
+        """Close the port and all connections."""
+        connections = self._runner.server.connections if self._runner.server else []
+        transports = [connection.transport for connection in connections]
+        await self._runner.cleanup()
+        for transport in filter(None, transports):
+            transport.abort()  # else TLS waits 30 s for a peer that may be gone
+
+    def trust_members(self) -> None:
+        """Let new members pass the handshake. Removed ones are refused with each request."""
+        cards = self.station.members.cards.values()
+        self._tls.load_verify_locations(cadata=b"".join(card.certificate for card in cards))
+
+    def limit_connections(self) -> None:
+        """Close the oldest connections of each site that has too many."""
+        by_site: dict[str, list[asyncio.Transport]] = defaultdict(list)
+        for connection in self._runner.server.connections if self._runner.server else ():
+            if connection.transport:
+                card = self._identify(connection.transport)
+                by_site[card.site if card else ""].append(connection.transport)
+        for transports in by_site.values():
+            for transport in transports[:-MAX_CONNECTIONS_PER_SITE]:
+                transport.abort()
+
+    def _identify(self, transport: asyncio.Transport | None) -> Card | None:
+        tls = transport.get_extra_info("ssl_object") if transport else None
+        return self.station.members.identify(tls.getpeercert(binary_form=True) if tls else None)
+
+    def _get_caller(self, request: web.Request) -> Card:
+        card = self._identify(request.transport)
+        if card is None:
+            raise web.HTTPForbidden
+        return card
+
+    @web.middleware
+    async def _admit(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
+        self._get_caller(request)
+        self.limit_connections()
+        if request.headers.get(FEDERATION_HEADER) != self.station.federation:
+            raise web.HTTPConflict(headers={FEDERATION_HEADER: self.station.federation})
+        try:
+            return await handler(request)
+        except QuotaExceeded:
+            raise web.HTTPTooManyRequests from None
+        except (
+            TimeoutError,
+            ConnectionError,
+            ClientPayloadError,
+            HttpProcessingError,
+            web.RequestPayloadError,
+        ):
+            raise web.HTTPBadRequest from None
+        except OSError:
+            raise web.HTTPInsufficientStorage from None
+
+    async def _read_body(self, request: web.Request, limit: int) -> AsyncIterator[bytes]:
+        """Yield the pieces of a body whose announced size is at most `limit` bytes."""
+        if request.body_exists and request.content_length is None:
+            raise web.HTTPLengthRequired
+        if (size := request.content_length or 0) > limit:
+            raise web.HTTPRequestEntityTooLarge(limit, size)
+        while True:
+            async with asyncio.timeout(STALL_SECONDS):
+                piece = await request.content.readany()
+            self._get_caller(request)  # a removal also ends a transfer under way
+            if not piece:
+                return
+            yield piece
+
+    async def _put_piece(self, request: web.Request) -> web.Response:
+        station, caller = self.station, self._get_caller(request)
+        message = _parse_id(request)
+        size, offset = _parse_count(request, "size"), _parse_count(request, "offset")
+        receiver = station.members.find_owner(message.receiver)
+        if (
+            message.sender not in caller.seats
+            or not receiver
+            or station.site not in receiver.inboxes
+        ):
+            raise web.HTTPNotFound
+        if not 0 < size <= station.inbox.message_bytes:
+            raise web.HTTPRequestEntityTooLarge(station.inbox.message_bytes, size)
+        if station.inbox.has_completed(caller.site, message):
+            return web.Response(text=str(size))
+        part = station.inbox.open_part(caller.site, message, size)
+        if offset == _measure(part):
+            async for piece in self._read_body(request, min(MAX_PIECE_BYTES, size - offset)):
+                if offset != _measure(part):  # the sender has gone on over another connection
+                    break
+                with part.open("ab") as file:
+                    offset += file.write(piece)
+        held = _measure(part)
+        if held == size:
+            station.accept(caller.site, message, part)
+        return web.Response(text=str(max(held, 0)))
+
+    async def _list_messages(self, request: web.Request) -> web.Response:
+        loop = asyncio.get_running_loop()
+        until = loop.time() + POLL_SECONDS
+        while True:
+            seats, held = self._get_caller(request).seats, self.station.inbox.list_messages()
+            lines = [f"{m} {size}\n" for m, size in held.items() if m.receiver in seats]
+            if lines or loop.time() >= until:
+                return web.Response(text="".join(lines))
+            await self.station.arrivals.wait(until - loop.time())
+
+    async def _get_message(self, request: web.Request) -> web.StreamResponse:
+        return web.FileResponse(self.station.inbox.get_path(self._parse_own_id(request)))
+
+    async def _delete_message(self, request: web.Request) -> web.Response:
+        self.station.inbox.remove(self._parse_own_id(request))
+        return web.Response()
+
+    def _parse_own_id(self, request: web.Request) -> MessageId:
+        message = _parse_id(request)
+        if message.receiver not in self._get_caller(request).seats:
+            raise web.HTTPNotFound
+        return message
+
+    async def _swap_statuses(self, request: web.Request) -> web.Response:
+        site, board = self._get_caller(request).site, self.station.board
+        if site in self._swapping:  # one body per site bounds the memory
+            raise web.HTTPTooManyRequests
+        self._swapping.add(site)
+        try:
+            async with asyncio.timeout(board.absent_after):
+                body = b"".join([piece async for piece in self._read_body(request, MAX_SWAP_BYTES)])
+            swap = Swap.model_validate_json(body)
+        except ValueError:
+            raise web.HTTPBadRequest from None
+        finally:
+            self._swapping.remove(site)
+        # Before the caller's new status replaces its old one, which it needs after a restore.
+        reply = board.make_swap(swap.members_version)
+        board.take_swap(swap)
+        self.station.news.notify()
+        return web.json_response(text=reply.model_dump_json())
+
+    async def _probe(self, request: web.Request) -> web.Response:
+        sizes = [len(piece) async for piece in self._read_body(request, MAX_PIECE_BYTES)]
+        return web.Response(text=str(sum(sizes)))
+
+
+def _parse_id(request: web.Request) -> MessageId:
+    message = MessageId.parse(request.match_info["id"])
+    if message is None:
+        raise web.HTTPNotFound
+    return message
+
+
+def _parse_count(request: web.Request, key: str) -> int:
+    text = request.query.get(key, "")
+    if not re.fullmatch("[0-9]{1,15}", text):
+        raise web.HTTPBadRequest
+    return int(text)
+
+
+def _measure(part: Path) -> int:
+    """Return the size of a file, -1 if it is gone."""
+    return part.stat().st_size if part.exists() else -1

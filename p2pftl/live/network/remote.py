@@ -1,0 +1,129 @@
+"""Requests to the gateway of another site, with failures in words that an operator can act on."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from p2pftl.live.membership.cards import Card
+from p2pftl.live.membership.certificates import make_tls_context
+from p2pftl.live.membership.records import RELEASE, format_fingerprint
+from p2pftl.live.network.station import FEDERATION_HEADER, STALL_SECONDS, describe_federation
+
+_NOT_A_MEMBER = "it does not accept this site, which was removed or is not confirmed there yet"
+_REFUSALS: dict[int, str] = {
+    HTTPStatus.FORBIDDEN: _NOT_A_MEMBER,
+    HTTPStatus.TOO_MANY_REQUESTS: "its inbox is full",
+    HTTPStatus.INSUFFICIENT_STORAGE: "its disk is full",
+}
+
+
+class RequestFailed(Exception):
+    """A request to another site failed. The text is safe to show.
+
+    Attributes:
+        status: HTTP status of the reply, 0 without one
+    """
+
+    def __init__(self, reason: str, status: int = 0) -> None:
+        super().__init__(reason)
+        self.status = status
+
+
+class Remote:
+    """Client for the gateway of one member; it accepts only the certificate in the card.
+
+    Args:
+        identity: file with this site's TLS key and certificate
+        proxy: HTTP proxy, which sees only the TLS connection
+    """
+
+    def __init__(self, card: Card, identity: Path, fingerprint: bytes, proxy: str | None) -> None:
+        self.card, self._fingerprint = card, fingerprint
+        tls = make_tls_context(identity, card.certificate, is_server=False)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=tls),
+            headers={FEDERATION_HEADER: describe_federation(fingerprint)},
+            proxy=proxy,
+            auto_decompress=False,
+            cookie_jar=aiohttp.DummyCookieJar(),
+        )
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self._session.close()
+
+    @asynccontextmanager
+    async def open(
+        self, method: str, path: str, seconds: float | None, **options: Any
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Send a request, and give its successful reply.
+
+        Args:
+            seconds: limit for the whole request; None for none while bytes arrive
+
+        Raises:
+            RequestFailed: for any other reply, and for errors of the connection in the block
+        """
+        timeout = aiohttp.ClientTimeout(seconds, connect=STALL_SECONDS, sock_read=STALL_SECONDS)
+        try:
+            async with self._session.request(
+                method, f"{self.card.url}{path}", timeout=timeout, allow_redirects=False, **options
+            ) as reply:
+                if reply.status not in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT):
+                    raise RequestFailed(self._explain_reply(reply), reply.status)
+                yield reply
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise RequestFailed(_explain_error(error)) from None
+
+    async def call(
+        self, method: str, path: str, seconds: float, limit: int, **options: Any
+    ) -> bytes:
+        """Send a request as `open` does, and return a reply of at most `limit` bytes."""
+        body = bytearray()
+        async with self.open(method, path, seconds, **options) as reply:
+            async for piece in reply.content.iter_any():
+                body += piece
+                if len(body) > limit:
+                    raise RequestFailed("its reply is too long")
+        return bytes(body)
+
+    def _explain_reply(self, reply: aiohttp.ClientResponse) -> str:
+        theirs = reply.headers.get(FEDERATION_HEADER, "")
+        match = re.fullmatch(r"([0-9]{1,4}\.[0-9]{1,4}) ([0-9a-f]{64})", theirs)
+        if reply.status != HTTPStatus.CONFLICT or not match:
+            return _REFUSALS.get(reply.status, f"it replies with HTTP status {reply.status}")
+        if match[1] != RELEASE:
+            return f"it runs p2pftl {match[1]}, and this site {RELEASE}; install the same version"
+        other, own = map(format_fingerprint, (bytes.fromhex(match[2]), self._fingerprint))
+        return f"it runs the federation {other}, and this site {own}; use the same file"
+
+
+def _explain_error(error: Exception) -> str:
+    match error:
+        case aiohttp.ClientHttpProxyError():
+            return f"the proxy refuses the connection with HTTP status {error.status}"
+        case aiohttp.ClientProxyConnectionError():
+            return "the proxy cannot be reached"
+        case aiohttp.ClientConnectorCertificateError():
+            return (
+                "its certificate is not the one in its card; if a proxy inspects TLS, exempt the"
+                f" host {error.host}"
+            )
+        case aiohttp.ClientConnectorDNSError():
+            return "its host name is unknown"
+        case aiohttp.ClientConnectorSSLError():
+            return "something answers there, but not with TLS 1.3"
+        case aiohttp.ClientConnectorError() if (error.errno or 0) > 0:
+            return os.strerror(error.errno or 0).lower()
+        case TimeoutError():
+            return "no answer in time"
+    # In TLS 1.3 a client learns only in this way that its certificate was refused.
+    return "it closed the connection, as it does for a site that it does not accept as a member"

@@ -1,0 +1,81 @@
+"""The state that the gateway and the courier of one site share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from p2pftl.live.membership.cards import Members
+from p2pftl.live.membership.records import RELEASE
+from p2pftl.live.network.spool import MessageId, Spool
+from p2pftl.live.network.status import StatusBoard
+
+STALL_SECONDS = 30.0  # without a byte; a transfer never fails for its total time
+POLL_SECONDS = 25.0
+MAX_PIECE_BYTES = 8 << 20
+FEDERATION_HEADER = "P2pftl-Federation"
+
+
+class Signal:
+    """Wake all tasks that wait for a change."""
+
+    def __init__(self) -> None:
+        self.event = asyncio.Event()
+
+    def notify(self) -> None:
+        """End all waits that have begun."""
+        self.event.set()
+        self.event = asyncio.Event()
+
+    async def wait(self, seconds: float, since: asyncio.Event | None = None) -> None:
+        """Wait for a change, at most `seconds`; with an earlier `event`, one since then counts."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await (since or self.event).wait()
+
+
+@dataclass
+class Station:
+    """Identity, members, statuses and messages of one site.
+
+    Attributes:
+        identity: file with the TLS key and certificate
+        inbox: messages for this site's twins, and for the sites that it relays for
+        deliver: called with each complete message for a twin of this site
+        arrivals: notified when a message is complete in `inbox`
+        news: notified when statuses have come in
+    """
+
+    site: str
+    identity: Path
+    members: Members
+    board: StatusBoard
+    inbox: Spool
+    deliver: Callable[[MessageId], None]
+    arrivals: Signal = field(default_factory=Signal)
+    news: Signal = field(default_factory=Signal)
+
+    @property
+    def federation(self) -> str:
+        """Version and fingerprint, which every request and reply carries."""
+        return describe_federation(self.members.fingerprint)
+
+    def is_own(self, participant: str) -> bool:
+        """Return whether this site runs a twin or the cloud."""
+        card = self.members.find_owner(participant)
+        return card is not None and card.site == self.site
+
+    def accept(self, source: str, message: MessageId, file: Path) -> None:
+        """Move a whole message from the site `source` into the inbox."""
+        self.inbox.complete(source, message, file)
+        if self.is_own(message.receiver):
+            self.deliver(message)
+        self.arrivals.notify()
+
+
+def describe_federation(fingerprint: bytes) -> str:
+    """Return the value of the header FEDERATION_HEADER."""
+    return f"{RELEASE} {fingerprint.hex()}"

@@ -1,0 +1,215 @@
+"""Signed statuses, which spread by gossip so that every site sees the whole network."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from p2pftl.live.membership.cards import Members
+from p2pftl.live.membership.records import Amount, Count, Name, Record, Signed
+
+MAX_STATUS_BYTES = 1 << 18
+MAX_SWAP_BYTES = 1 << 24
+TwinState = Literal["starting", "ready", "training", "waiting", "alone", "disk full", "done"]
+
+
+class Scores(Record):
+    """One evaluation of a twin on its own test patients.
+
+    Attributes:
+        confusion: rows are true classes, columns predicted ones; empty for other tasks
+    """
+
+    round: Count
+    images: Count
+    metrics: dict[Annotated[str, Field(pattern=r"^[\w.-]{1,64}$")], float | None]
+    confusion: tuple[tuple[Count, ...], ...] = ()
+
+
+class TwinStatus(Record):
+    """State of a twin or the cloud, as all members see it.
+
+    Attributes:
+        round: number of completed rounds
+        train: number of training samples
+        busy_seconds: mean time per round for training and evaluation
+        partners: whose updates it merged last
+        rates: bytes per second to each partner, measured during the rounds
+        heard: number of rounds in which it accepted a message, by sender
+        refused: number of refused messages, by error code
+        steps: steps of DP-SGD spent
+        model: hash of its final parameters
+        scores: its last evaluations, if the site shares them
+    """
+
+    state: TwinState = "starting"
+    round: Count = 0
+    incarnation: Count = 0
+    train: Count = 0
+    busy_seconds: Amount = 0.0
+    bytes_sent: Count = 0
+    partners: tuple[Name, ...] = ()
+    rates: dict[Name, Amount] = Field(default_factory=dict)
+    heard: dict[Name, Count] = Field(default_factory=dict)
+    refused: dict[Annotated[str, Field(pattern="^E[0-9]{3}$")], Count] = Field(default_factory=dict)
+    steps: Count = 0
+    epsilon: Amount = 0.0
+    model: Annotated[str, Field(pattern="^[0-9a-f]{0,16}$")] = ""
+    scores: Annotated[tuple[Scores, ...], Field(max_length=16)] = ()
+
+
+class SiteStatus(Record):
+    """State of a site. It holds no time of day, so that no clock matters.
+
+    Attributes:
+        version: number of the node's start, and of this status since then
+        process: random, chosen at the node's start
+        leaving: whether the node needs nothing more from the others
+    """
+
+    version: tuple[Count, Count]
+    process: Annotated[bytes, Field(max_length=16)]
+    leaving: bool
+    twins: dict[Name, TwinStatus]
+
+
+class RelayedStatus(Record):
+    """A signed `SiteStatus`, and the seconds since it was made, as far as its carrier knows."""
+
+    status: Signed
+    age: Amount
+
+
+class Swap(Record):
+    """Request and reply of `POST /status`.
+
+    Attributes:
+        members_version: version of the sender's member list
+        members: that list, if the receiver's may be older
+    """
+
+    statuses: dict[Name, RelayedStatus]
+    members_version: Count
+    members: Signed | None = None
+
+
+@dataclass(frozen=True)
+class _Entry:
+    signed: Signed
+    status: SiteStatus
+    heard_at: float
+
+
+class StatusBoard:
+    """The newest status of every member.
+
+    Args:
+        key: private key that signs this site's status
+        absent_after: seconds without a new status after which a site is absent
+        describe: returns the state of this site's twins
+
+    Attributes:
+        leaving: see `SiteStatus`
+        earlier: newest status that an earlier process of this site signed, None if none is known
+    """
+
+    def __init__(
+        self,
+        site: str,
+        key: bytes,
+        members: Members,
+        absent_after: float,
+        describe: Callable[[], dict[str, TwinStatus]],
+    ) -> None:
+        self.site, self.members, self.absent_after = site, members, absent_after
+        self._key, self._describe = key, describe
+        self._process, self._start, self._counter = os.urandom(8), 1, 0
+        self._entries: dict[str, _Entry] = {}
+        self.leaving = False
+        self.earlier: SiteStatus | None = None
+
+    def get_status(self, site: str) -> SiteStatus | None:
+        """Return the newest status of a member, None if there is none."""
+        if site == self.site:
+            version, twins = (self._start, self._counter), self._describe()
+            return SiteStatus(
+                version=version, process=self._process, leaving=self.leaving, twins=twins
+            )
+        entry = self._entries.get(site) if site in self.members.cards else None
+        return entry.status if entry else None
+
+    def get_twin(self, name: str) -> TwinStatus | None:
+        """Return the newest status of a twin or the cloud, None if there is none."""
+        card = self.members.find_owner(name)
+        status = self.get_status(card.site) if card else None
+        return status.twins.get(name) if status else None
+
+    def measure_age(self, site: str) -> float | None:
+        """Return the seconds since a site made its newest status, None if there is none."""
+        if site == self.site:
+            return 0.0
+        entry = self._entries.get(site)
+        return time.monotonic() - entry.heard_at if entry else None
+
+    def is_present(self, site: str) -> bool:
+        """Return whether a site was heard lately."""
+        age = self.measure_age(site)
+        return age is not None and age <= self.absent_after
+
+    def make_swap(self, known_members_version: int) -> Swap:
+        """Return all statuses, with a new one of this site, for a site with that member list."""
+        self._counter += 1
+        own, members, now = self.get_status(self.site), self.members, time.monotonic()
+        assert own is not None
+        statuses = {
+            site: RelayedStatus(status=entry.signed, age=min(now - entry.heard_at, 1e9))
+            for site, entry in self._entries.items()
+            if site in members.cards
+        }
+        signed = Signed.sign(own, self._key, members.fingerprint)
+        statuses[self.site] = RelayedStatus(status=signed, age=0.0)
+        version = members.listed.version
+        listed = members.signed if known_members_version < version else None
+        return Swap(statuses=statuses, members_version=version, members=listed)
+
+    def take_swap(self, swap: Swap) -> None:
+        """Keep the newer statuses and the newer member list; ignore whatever is invalid."""
+        if swap.members:
+            self.members.update(swap.members)
+        for site, relayed in swap.statuses.items():
+            status = self._open(site, relayed.status)
+            if status is None:
+                continue
+            if site == self.site:
+                self._continue_above(status)
+            elif (
+                known := self._entries.get(site)
+            ) is None or status.version > known.status.version:
+                self._entries[site] = _Entry(relayed.status, status, time.monotonic() - relayed.age)
+
+    def forget_others(self) -> None:
+        """Forget the statuses of removed sites, and those signed with a key that was replaced."""
+        self._entries = {s: e for s, e in self._entries.items() if self._open(s, e.signed)}
+
+    def _open(self, site: str, signed: Signed) -> SiteStatus | None:
+        card = self.members.cards.get(site)
+        if card is None or len(signed.content) > MAX_STATUS_BYTES:
+            return None
+        try:
+            status = signed.open(SiteStatus, card.key, self.members.fingerprint)
+        except ValueError:
+            return None
+        return status if status.twins.keys() <= card.seats.keys() else None
+
+    def _continue_above(self, status: SiteStatus) -> None:
+        """Learn from an earlier status of this site, which may have been restored from a backup."""
+        if status.process == self._process:
+            return
+        self._start = max(self._start, status.version[0] + 1)
+        if self.earlier is None or status.version > self.earlier.version:
+            self.earlier = status

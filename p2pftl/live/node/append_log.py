@@ -1,0 +1,46 @@
+"""Append to a file without losing or tearing an entry when the disk is full."""
+
+from __future__ import annotations
+
+import json
+import os
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from p2pftl.atomic_write import make_private_folder
+
+SENT_FOLDER = "sent"
+
+
+class AppendLog:
+    """A file that only grows. What does not fit on the disk waits in memory for `flush`."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._backlog = bytearray()
+
+    def append(self, entry: bytes) -> None:
+        """Queue an entry."""
+        self._backlog += entry
+
+    def append_json(self, **fields: Any) -> None:
+        """Queue a line of JSON, with the time of day in UTC."""
+        utc = datetime.now(UTC).isoformat(timespec="milliseconds")
+        self.append(json.dumps({"utc": utc, **fields}).encode() + b"\n")
+
+    def flush(self) -> None:
+        """Write the queued entries.
+
+        Raises:
+            OSError: if some of them are still queued
+        """
+        if not self._backlog:
+            return
+        make_private_folder(self.path.parent)
+        file = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        try:
+            while self._backlog:
+                del self._backlog[: os.write(file, self._backlog)]
+        finally:
+            os.close(file)

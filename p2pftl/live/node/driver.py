@@ -1,0 +1,291 @@
+"""Drive one twin or the cloud by the wall clock, and revive it when its process dies."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from p2pftl import codes, events
+from p2pftl.atomic_write import make_private_folder, write_atomically
+from p2pftl.errors import CheckpointError, P2pftlError
+from p2pftl.live.network.courier import Courier
+from p2pftl.live.network.spool import MessageId
+from p2pftl.live.network.station import Signal, Station
+from p2pftl.live.network.status import TwinState, TwinStatus
+from p2pftl.live.node.host import Arrival, HostDied, HostHandle, Step
+from p2pftl.live.node.presence import Presence
+from p2pftl.live.node.tally import Tally
+from p2pftl.protocol import io
+from p2pftl.runner.run_folder import STATE_FOLDER
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
+
+IDLE_SECONDS = 1.0  # between two looks at the host, the partners and a full disk
+MAX_REVIVAL_PAUSE = 30.0
+
+
+class RunClock:
+    """Seconds since the first round began. It stands at `base` until `start` is called."""
+
+    def __init__(self, base: float = 0.0) -> None:
+        self._base = base
+        self._origin: float | None = None
+
+    def start(self) -> None:
+        """Let the clock run; a second call changes nothing."""
+        self._origin = self._origin or time.monotonic()
+
+    def __call__(self) -> float:
+        return self._base + (time.monotonic() - self._origin if self._origin else 0.0)
+
+
+@dataclass(frozen=True)
+class Occupant:
+    """A twin or the cloud at its node.
+
+    Attributes:
+        factory: builds it, in its host
+        tally: has seen its events of earlier starts
+    """
+
+    host: HostHandle
+    factory: Callable[[str], Any]
+    tally: Tally = field(default_factory=Tally)
+
+
+@dataclass(frozen=True)
+class Surroundings:
+    """The parts of a node that its drivers use.
+
+    Attributes:
+        started: set when the first round may start
+        record: gets all events
+    """
+
+    folder: Path
+    station: Station
+    courier: Courier
+    presence: Presence
+    clock: RunClock
+    started: asyncio.Event
+    record: Callable[[events.Event], None]
+
+
+class _Superseded(Exception):
+    """Other sites know a later incarnation of this twin: the site was restored from a backup."""
+
+
+class Driver:
+    """Feed a host its inputs in the order of their times, and pass on its outputs.
+
+    Attributes:
+        wake: notify it when statuses or members have changed
+    """
+
+    def __init__(self, name: str, occupant: Occupant, node: Surroundings) -> None:
+        self.name, self.host, self.tally, self.node = name, occupant.host, occupant.tally, node
+        self._factory = occupant.factory
+        self.state: TwinState = "starting"
+        self.wake = Signal()
+        self._incarnation = self._completed = self._failures = self._trainings = 0
+        self._busy_seconds = self._now = 0.0
+        self._queue: list[tuple[float, int, io.Input | Arrival]] = []
+        self._order = count()
+        self._held: set[MessageId] = set()  # in the twin's mailbox, and so still on disk
+        self._known_seats: object = None
+
+    def describe(self) -> TwinStatus:
+        """Return the status of the twin."""
+        return self.tally.make_status(
+            state=self.state,
+            incarnation=self._incarnation,
+            busy_seconds=round(self._busy_seconds / max(self._trainings, 1), 3),
+            rates=self.node.courier.measure_rates(self.name),
+        )
+
+    def deliver(self, message: MessageId) -> None:
+        """Queue a message that is complete in the inbox."""
+        now = self.node.clock()
+        self._push(now, Arrival(message, self.node.station.inbox.get_path(message), now))
+
+    async def run(self) -> None:
+        """Run until cancelled; a twin that is done may still have to answer its partners.
+
+        Raises:
+            P2pftlError: if the twin cannot be built or restored, or its code fails
+        """
+        while True:
+            try:
+                await self._run_incarnation()
+            except* HostDied:
+                self._tell(f"the process of {self.name} died; it is started again", "bad")
+            except* _Superseded:
+                self._tell(f"{self.name} was restored from a backup, and continues from there")
+            self._set_state("starting")
+            await asyncio.sleep(min(MAX_REVIVAL_PAUSE, 0.5 * self._failures**2))
+            self._failures += 1
+            self.host.replace()
+
+    async def _run_incarnation(self) -> None:
+        node = self.node
+        await self.host.call("build", self._factory, node.folder)
+        self._set_state("ready")
+        await node.started.wait()
+        self._incarnation = await self._wait_for_disk(self._raise_incarnation)
+        await self.host.call("restore", self._incarnation, self._recall_earlier().steps)
+        self._queue, self._held, self._known_seats = [], set(), None
+        self._push(node.clock(), io.Start())
+        # Before the first round starts, so that the twin joins the round of its partners.
+        for message in node.station.inbox.list_messages():
+            if message.receiver == self.name:
+                self.deliver(message)
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                at, event = await self._take_input()
+                step = await self._handle(at, event)
+                if step.training:
+                    tasks.create_task(self._train(step.training))
+
+    async def _take_input(self) -> tuple[float, io.Input | Arrival]:
+        while True:
+            await self._follow_members()
+            now = self.node.clock()
+            if self._queue and self._queue[0][0] <= now:
+                at, _, event = heapq.heappop(self._queue)
+                if not isinstance(event, io.RoundDue):
+                    return at, event
+                if self._may_start_round():
+                    return now, event
+                self._push(now + IDLE_SECONDS / 4, event)
+                continue
+            pause = min(IDLE_SECONDS, self._queue[0][0] - now if self._queue else IDLE_SECONDS)
+            await self.wake.wait(pause)
+            if self.node.clock() - now >= IDLE_SECONDS and self.state != "training":
+                await self.host.call("run", (), int)  # raises if the process has died
+
+    def _may_start_round(self) -> bool:
+        """Hold a twin that is alone, so that it does not run ahead of all others."""
+        presence = self.node.presence
+        if self._completed >= presence.outline.rounds or presence.has_company(self.name):
+            return True
+        if self.state != "alone":
+            self._tell(f"{self.name} waits: none of its partners is present")
+            self._set_state("alone")
+        return False
+
+    async def _follow_members(self) -> None:
+        members = self.node.station.members
+        if self._recall_earlier().incarnation >= self._incarnation:
+            raise _Superseded
+        if (seats := members.seats) != self._known_seats:
+            ceilings = {name: seat.max_samples for name, seat in seats.items()}
+            await self.host.call("set_members", members.make_key_ring(), ceilings)
+            self._known_seats = seats
+
+    async def _handle(self, at: float, event: io.Input | Arrival) -> Step:
+        presence, began = self.node.presence, time.monotonic()
+        self._now = max(self._now, at)
+        # A twin that is done is waited for no longer, but its last update is still merged.
+        senders = {message.sender for message in self._held}
+        reachable = presence.find_running() | (presence.find_done() & senders)
+        calls = iter([("handle", self._now, event, reachable)])
+        step: Step = await self._wait_for_disk(lambda: self.host.call(*next(calls, ("flush",))))
+        self._busy_seconds += time.monotonic() - began
+        for message in step.sent:
+            self.node.courier.send(message)
+        for timer in step.timers:
+            self._push(timer.at, timer.event)
+        self._release_messages(event, step)
+        for one in step.events:
+            self._record(one)
+        self._update_state(event, step)
+        return step
+
+    def _release_messages(self, event: io.Input | Arrival, step: Step) -> None:
+        """Remove the files that the saved state covers; the others are read again after a crash."""
+        if isinstance(event, Arrival):
+            self._held.add(event.message)
+        for message in [m for m in self._held if (m.sender, m.number) not in step.held]:
+            self._held.remove(message)
+            self.node.station.inbox.remove(message)
+
+    def _update_state(self, event: io.Input | Arrival, step: Step) -> None:
+        if step.completed > self._completed and not isinstance(event, io.Start):
+            self._failures = 0
+        self._completed = step.completed
+        if any(isinstance(one, events.TwinDone) for one in step.events):
+            self._set_state("done")
+        elif step.training:
+            self._set_state("training")
+        elif isinstance(event, io.TrainingEnded | io.Start):
+            self.state = "waiting"
+
+    async def _train(self, work: io.StartTraining) -> None:
+        began = time.monotonic()
+        if work.has_samples:
+            t = self._now
+            self._record(events.TrainingStarted(t=t, twin=self.name, round=work.round, until=t))
+        await self.host.call("train")
+        self._busy_seconds += time.monotonic() - began
+        self._trainings += 1
+        self._push(self.node.clock(), io.TrainingEnded(None))  # the outcome stays in the host
+
+    async def _raise_incarnation(self) -> int:
+        """Count this start durably, so that no message number is ever used twice."""
+        file = self.node.folder / STATE_FOLDER / f"{self.name}.incarnation"
+        try:
+            saved = int(file.read_text(encoding="ascii")) if file.exists() else 0
+        except (OSError, ValueError):
+            problem, fix = "cannot be read", "remove it; the other sites know its number"
+            raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(file), fix=fix) from None
+        incarnation = 1 + max(saved, self._recall_earlier().incarnation)
+        with translate_disk_errors(f"the state of {self.name}"):
+            make_private_folder(file.parent)
+            write_atomically(file, f"{incarnation}\n", durable=True)
+        return incarnation
+
+    def _recall_earlier(self) -> TwinStatus:
+        earlier = self.node.station.board.earlier
+        return (earlier.twins.get(self.name) if earlier else None) or TwinStatus()
+
+    async def _wait_for_disk(self, write: Callable[[], Any]) -> Any:
+        """Repeat `write` while the disk is full; meanwhile the others go on without this twin."""
+        before = self.state
+        while True:
+            try:
+                result = await write()
+            except P2pftlError as error:
+                if error.code != codes.DISK_FULL:
+                    raise
+                if self.state != "disk full":
+                    self._tell(f"{self.name} waits: {error}", "bad")
+                    self._set_state("disk full")
+                await asyncio.sleep(IDLE_SECONDS)
+                continue
+            if self.state == "disk full":
+                self._tell(f"{self.name} can write again", "good")
+                self._set_state(before)
+            return result
+
+    def _push(self, at: float, event: io.Input | Arrival) -> None:
+        heapq.heappush(self._queue, (at, next(self._order), event))
+        self.wake.notify()
+
+    def _set_state(self, state: TwinState) -> None:
+        is_routine = self.state == "waiting" and state == "training"
+        self.state = state
+        if not is_routine:  # others wait for this, or must stop waiting
+            self.node.courier.urgent.notify()
+            self.node.station.news.notify()
+
+    def _record(self, event: events.Event) -> None:
+        self.tally(event)
+        self.node.record(event)
+
+    def _tell(self, text: str, tone: Any = "warn") -> None:
+        self.node.record(events.Notice(t=self.node.clock(), twin=self.name, text=text, tone=tone))

@@ -1,0 +1,259 @@
+"""Hold one twin or the cloud, in a Ray actor or a thread, and do its file I/O.
+
+Messages pass between host and gateway as files, so the gateway never holds a model in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import deque
+from collections.abc import Callable, Mapping, Set
+from concurrent.futures import Executor
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+import numpy as np
+
+from p2pftl import events
+from p2pftl.atomic_write import write_atomically
+from p2pftl.errors import P2pftlError
+from p2pftl.live.network.spool import MessageId
+from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
+from p2pftl.params import Vector
+from p2pftl.protocol import io
+from p2pftl.protocol.cloud import Cloud
+from p2pftl.protocol.messaging import number_message
+from p2pftl.protocol.security.keys import KeyRing
+from p2pftl.protocol.transport.messages import Message
+from p2pftl.protocol.twin import Twin
+from p2pftl.runner.final_models import find_pretrained_constants, save_final_models
+from p2pftl.runner.run_folder import PRIVACY_FOLDER, STATE_FOLDER
+from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.checkpoint_store import PRIVATE, CheckpointStore, translate_disk_errors
+from p2pftl.simulation.worker import ModelQuery, convert_error, query_twin_models
+
+OUTBOX_FOLDER = "outbox"
+_LENGTH_BYTES = 4  # a message file: length of the encrypted head, head, encrypted payload
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Arrival:
+    """A message file in the inbox, which arrived at time `at`."""
+
+    message: MessageId
+    file: Path
+    at: float
+
+
+@dataclass
+class Step:
+    """What the driver has to do after one input.
+
+    Attributes:
+        sent: messages that are in the outbox now
+        held: sender and number of the received messages that are not merged yet
+    """
+
+    events: list[events.Event] = field(default_factory=list)
+    timers: list[io.SetTimer] = field(default_factory=list)
+    sent: list[MessageId] = field(default_factory=list)
+    training: io.StartTraining | None = None
+    held: frozenset[tuple[str, int]] = frozenset()
+    completed: int = 0
+
+
+class Host:
+    """Give a peer its inputs, and write its privacy budget, messages and state, in this order."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self._outcome: io.TrainingOutcome = None
+        self._writes: deque[Callable[[], None]] = deque()
+        self._step = Step()
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        """Call a method; return its error instead of raising it, without any patient data."""
+        try:
+            return getattr(self, method)(*arguments)
+        except Exception as error:
+            return convert_error(self.name, error)
+
+    def run(self, files: object, function: Callable[[], T]) -> T:
+        """Call `function`; the policy `files` come first, so that they are imported before it."""
+        return function()
+
+    def build(self, factory: Callable[[str], Any], folder: Path) -> None:
+        """Read the data and build the peer, which keeps its files in `folder`."""
+        self.peer: Twin | Cloud = factory(self.name)
+        self._outbox = folder / OUTBOX_FOLDER
+        self._record = AppendLog(folder / SENT_FOLDER / f"messages-{self.name}.jsonl")
+        self._store = CheckpointStore(folder / STATE_FOLDER, 1, folder / PRIVACY_FOLDER, True)
+        self._store.load_privacy(self.peer)
+
+    def set_members(self, ring: KeyRing, max_samples: Mapping[str, int]) -> None:
+        """Replace the public keys and the sample ceilings of the participants."""
+        self.peer.keys.ring = ring
+        settings = replace(self.peer.settings, max_samples=max_samples)
+        self.peer.settings = self.peer.endpoint.settings = settings
+
+    def restore(self, incarnation: int, least_steps: int) -> None:
+        """Continue from the saved state, having spent at least `least_steps` steps of DP-SGD."""
+        peer = self.peer
+        if isinstance(peer, Twin) and peer.privacy and least_steps > peer.privacy.steps:
+            peer.privacy.restore(least_steps, crashes=1)  # that status may be one round old
+        if self._store.has_state(self.name):
+            peer.restore(self._store.load(self.name), incarnation)
+        elif incarnation > 1:
+            peer.restore(bytes(peer.snapshot()), incarnation)
+
+    def train(self) -> None:
+        """Compute the local training; `handle` may run in another thread meanwhile."""
+        assert isinstance(self.peer, Twin)
+        self._outcome = self.peer.train()
+
+    def handle(self, now: float, first: io.Input | Arrival, reachable: Set[str]) -> Step:
+        """Process one input. A message counts as delivered now if its receiver is `reachable`.
+
+        Raises:
+            CheckpointError: E509 if the disk is full; call `flush` until it succeeds
+        """
+        if isinstance(first, Arrival):
+            try:
+                first = io.Received(first.message.sender, _read_message(first.file), first.at)
+            except FileNotFoundError:  # a newer message has displaced it
+                return Step(held=self._step.held, completed=self.peer.completed)
+        elif isinstance(first, io.TrainingEnded):
+            first, self._outcome = io.TrainingEnded(self._outcome), None
+        peer, step, completed = self.peer, Step(), self.peer.completed
+        inputs: deque[io.Input] = deque([first])
+        while inputs:
+            for output in peer.handle(now, inputs.popleft()):
+                match output:
+                    case io.Send():
+                        inputs.append(self._queue_message(output, step, reachable))
+                    case io.SetTimer():
+                        step.timers.append(output)
+                    case io.StartTraining():
+                        step.training = output
+                    case _:
+                        step.events.append(output)
+        self._writes.appendleft(partial(self._store.save_privacy, peer, step.events))
+        if peer.completed > completed or isinstance(first, io.Start):
+            self._writes.append(partial(self._store.save, self.name, peer.snapshot()))
+        headers = [update.header for update in peer.mailbox.waiting]
+        step.held = frozenset((h.sender, number_message(h.incarnation, h.seq)) for h in headers)
+        step.completed, self._step = peer.completed, step
+        return self.flush()
+
+    def flush(self) -> Step:
+        """Write the remaining files of the last input, and return its step; see `handle`."""
+        while self._writes:
+            with translate_disk_errors(f"a message of {self.name}"):
+                self._writes[0]()
+            self._writes.popleft()
+        return self._step
+
+    def save_models(
+        self, files: object, plan: Plan, folder: Path, card: Mapping[str, Any], digest: str
+    ) -> None:
+        """Write the twin's last and best model; see `run` and `save_final_models`."""
+        constants = find_pretrained_constants(plan)
+        save_final_models(plan, [self.name], self, folder, {self.name: card}, constants, digest)
+
+    def vector(self, name: str) -> Vector:
+        assert isinstance(self.peer, Twin)
+        return self.peer.vector
+
+    def best_vector(self, name: str) -> Vector | None:
+        assert isinstance(self.peer, Twin)
+        return self.peer.best_vector
+
+    def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
+        assert isinstance(self.peer, Twin)
+        return query_twin_models(self.peer, query)
+
+    def _queue_message(self, send: io.Send, step: Step, reachable: Set[str]) -> io.Receipt:
+        """Queue a message, also for an absent receiver, which needs it to catch up."""
+        header, head, payload = send.header, send.message.head, send.message.payload.data
+        message = MessageId(
+            header.receiver, self.name, send.number, max(header.round, self.peer.completed)
+        )
+        pieces: list[bytes | memoryview] = [
+            len(head).to_bytes(_LENGTH_BYTES, "big") + head,
+            payload,
+        ]
+        digest = hashlib.sha256(pieces[0])
+        digest.update(payload)
+        self._record.append_json(
+            sender=self.name, receiver=header.receiver, kind=header.kind, round=header.round + 1,
+            bytes=sum(map(len, pieces)), sha256=digest.hexdigest(),
+        )  # fmt: skip
+        write = partial(write_atomically, self._outbox / str(message), pieces, mode=PRIVATE)
+        self._writes += (self._record.flush, write)
+        arrives = header.sent_at if header.receiver in reachable else None
+        sent = events.MessageSent(
+            t=header.sent_at, twin=self.name, to=header.receiver, round=header.round,
+            bytes=send.size, arrives=arrives, lost="receiver down" if arrives is None else "",
+        )  # fmt: skip
+        step.events.append(sent)
+        step.sent.append(message)
+        return io.Receipt(send.number, arrives)
+
+
+class HostDied(Exception):
+    """The process of a host has ended."""
+
+
+class HostHandle(Protocol):
+    """Access to a host from the event loop."""
+
+    async def call(self, method: str, *arguments: Any) -> Any:
+        """Call a method of the host.
+
+        Raises:
+            P2pftlError: the method failed
+            HostDied: the process has ended
+        """
+        ...
+
+    def replace(self) -> None:
+        """Drop the host, and start an empty one."""
+        ...
+
+
+class ThreadHost:
+    """Host in this process, without Ray.
+
+    Args:
+        pool: one thread for all hosts, because torch has one random generator per process
+        training_pool: threads for training that uses no such state; None for `pool`
+    """
+
+    def __init__(self, name: str, pool: Executor, training_pool: Executor | None = None) -> None:
+        self._host, self._pool, self._training_pool = Host(name), pool, training_pool or pool
+
+    async def call(self, method: str, *arguments: Any) -> Any:
+        pool = self._training_pool if method == "train" else self._pool
+        future = pool.submit(self._host.call, method, *arguments)
+        return raise_returned(await asyncio.wrap_future(future))
+
+    def replace(self) -> None:
+        self._host = Host(self._host.name)
+
+
+def raise_returned(result: Any) -> Any:
+    """Return the result of `Host.call`, or raise it if it is an error."""
+    if isinstance(result, P2pftlError):
+        raise result
+    return result
+
+
+def _read_message(file: Path) -> Message:
+    """Split a file into head and payload; the peer refuses whatever is malformed."""
+    content = np.fromfile(file, np.uint8)
+    end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES].tobytes(), "big")
+    return Message(content[_LENGTH_BYTES:end].tobytes(), content[end:])

@@ -1,0 +1,64 @@
+"""Record the events of a live run, across restarts and a full disk, and pass them to sinks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from p2pftl import events
+from p2pftl.atomic_write import write_atomically
+from p2pftl.live.node.append_log import AppendLog
+from p2pftl.results import record
+from p2pftl.runner.event_sinks import EventSink, SinkGroup
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
+
+
+class Journal(SinkGroup):
+    """Event sink that continues `events.msgpack`. Its wall times count the node's running time.
+
+    Attributes:
+        earlier: the events of earlier starts, without the first and a final `RunFinished`
+
+    Raises:
+        CheckpointError: E505 if the earlier events cannot be read, E509 if the disk is full
+    """
+
+    def __init__(
+        self, folder: Path, planned: events.RunPlanned, sinks: Sequence[EventSink]
+    ) -> None:
+        super().__init__(sinks)
+        file = folder / record.EVENTS_FILE
+        past = list(record.read_events(file))[1:] if file.exists() else []
+        past = [entry for entry in past if not isinstance(entry[1], events.RunFinished)]
+        self.earlier = [event for _, event in past]
+        self._digest, self._log = record.EventDigest(), AppendLog(file)
+        self._start = time.monotonic() - (past[-1][0] if past else 0.0)
+        # Written anew, because a node that was killed may have left half an event.
+        entries = [self._pack(event, wall) for wall, event in [(0.0, planned), *past]]
+        with translate_disk_errors("the events"):
+            write_atomically(file, entries, mode=0o600)
+        self.send(planned)
+        for event in self.earlier:
+            self.send(event, replayed=True)
+
+    def __call__(self, event: events.Event) -> None:
+        self._log.append(self._pack(event, self.wall_seconds))
+        with suppress(OSError):  # the entry stays queued, and the twin reports the full disk
+            self._log.flush()
+        self.send(event)
+
+    @property
+    def wall_seconds(self) -> float:
+        return time.monotonic() - self._start
+
+    @property
+    def digest(self) -> str:
+        """Digest of the events so far."""
+        return self._digest.hex
+
+    def _pack(self, event: events.Event, wall: float) -> bytes:
+        packed = events.pack_event(event)
+        self._digest.feed(events.select_digest_bytes(event, packed))
+        return record.add_wall_time(packed, wall)

@@ -1,0 +1,163 @@
+"""Turn the statuses of other sites into events, for the live view and the report of this one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from p2pftl import events
+from p2pftl.live.network.status import Scores, TwinStatus
+from p2pftl.live.node.node import Node
+from p2pftl.world.topology import CLOUD
+
+OUTAGE = "outage"
+
+
+class Mirror:
+    """Report each change of the network once, also across restarts of the node.
+
+    Args:
+        planned: first event of the run; only its metrics and classes are taken from others
+        earlier: events of earlier starts
+    """
+
+    def __init__(
+        self, node: Node, planned: events.RunPlanned, earlier: Iterable[events.Event]
+    ) -> None:
+        self.node = node
+        self._keys = [metric["key"] for metric in planned.metrics]
+        self._classes = len(planned.classes)
+        self._reported: dict[str, events.TwinReported] = {}
+        self._scored: dict[str, int] = {}
+        self._done: set[str] = set()
+        self._absent: set[str] = set()
+        self._told: set[str] = set()
+        self._members = set(node.members.cards)
+        self._since = node.clock()
+        self._failing_since: dict[str, float] = {}
+        for event in earlier:
+            self._remember(event)
+
+    def update(self) -> None:
+        """Record what has changed since the last call."""
+        node = self.node
+        for event in self._list_changes(node.clock()):
+            self._remember(event)
+            node.record(event)
+
+    def explain_absence(self, site: str) -> str:
+        """Say why a site is not heard, as far as this one can tell."""
+        problems, cards = self.node.courier.problems, self.node.members.cards
+        if problems.get(site):
+            return problems[site]
+        if problems and all(problems.values()):
+            return f"this site cannot reach {', '.join(sorted(problems))}"
+        down = [name for name in cards[site].via if problems.get(name)]
+        return f"its relay {down[0]} cannot be reached" if down else "no status from it"
+
+    def _remember(self, event: events.Event) -> None:
+        match event:
+            case events.TwinReported():
+                self._reported[event.twin] = replace(event, t=0.0)
+            case events.Scored():
+                self._scored[event.twin] = event.round
+            case events.TwinDone():
+                self._done.add(event.twin)
+            case events.IncidentBegan():
+                self._absent.add(event.twin)
+            case events.IncidentEnded():
+                self._absent.discard(event.twin)
+
+    def _list_changes(self, t: float) -> Iterator[events.Event]:
+        node = self.node
+        yield from self._list_member_changes(t)
+        for name in node.outline.receivers:
+            card, status = node.members.find_owner(name), node.board.get_twin(name)
+            if card is None:
+                last = self._reported.get(name) or events.TwinReported(
+                    t=t, twin=name, site="", state=""
+                )
+                yield from self._report(replace(last, t=t, site="", state="vacant"))
+                continue
+            if name not in node.drivers:
+                yield from self._check_presence(t, name, card.site, status)
+            yield from self._mirror_twin(t, name, card.site, status or TwinStatus())
+        yield from self._list_link_problems(t)
+
+    def _list_member_changes(self, t: float) -> Iterator[events.Event]:
+        members = self.node.members
+        for site in sorted(self._members ^ members.cards.keys()):
+            if site in members.cards:
+                yield events.Notice(t=t, text=f"{site} is a member now", tone="good")
+            elif site not in members.pending:
+                yield events.Notice(t=t, text=f"the organiser has removed {site}")
+        self._members = set(members.cards)
+        for site, card in members.pending.items():
+            if card.fingerprint not in self._told:
+                self._told.add(card.fingerprint)
+                text = f"{site} has a new card; to admit it: p2pftl site confirm {site}"
+                yield events.Notice(t=t, text=text)
+
+    def _check_presence(
+        self, t: float, name: str, site: str, status: TwinStatus | None
+    ) -> Iterator[events.Event]:
+        board = self.node.board
+        if board.is_present(site) or (status and status.state == "done"):
+            if name in self._absent:
+                yield events.IncidentEnded(t=t, twin=name, kind=OUTAGE, text=f"{name} is back")
+        elif name not in self._absent and status and t - self._since > board.absent_after:
+            text = f"{name} at {site} is absent: {self.explain_absence(site)}"
+            yield events.IncidentBegan(t=t, twin=name, kind=OUTAGE, text=text)
+
+    def _mirror_twin(
+        self, t: float, name: str, site: str, status: TwinStatus
+    ) -> Iterator[events.Event]:
+        rounds, last = self.node.outline.rounds, self._reported.get(name)
+        is_own, completed = name in self.node.drivers, min(status.round, rounds)
+        for scores in () if is_own or name == CLOUD else status.scores:
+            if self._scored.get(name, -1) < scores.round < rounds:
+                metrics = self._select_metrics(scores)
+                yield events.Scored(
+                    t=t, twin=name, round=scores.round, split="test", metrics=metrics
+                )
+        yield from self._report(
+            events.TwinReported(
+                t=t, twin=name, site=site, state=status.state, round=completed, train=status.train,
+                test=status.scores[-1].images if status.scores else 0,
+                bytes_sent=status.bytes_sent, partners=status.partners,
+            )
+        )  # fmt: skip
+        if is_own or name == CLOUD:
+            return
+        if completed > (last.round if last else 0):
+            sent = status.bytes_sent - (last.bytes_sent if last else 0)
+            heard = len(status.partners)
+            yield events.RoundDone(
+                t=t, twin=name, round=completed - 1, bytes_sent=sent, heard=heard
+            )
+        if status.state == "done" and name not in self._done:
+            yield events.TwinDone(t=t, twin=name, rounds=completed, model=status.model)
+
+    def _report(self, event: events.TwinReported) -> Iterator[events.Event]:
+        if replace(event, t=0.0) != self._reported.get(event.twin):
+            yield event
+
+    def _select_metrics(self, scores: Scores) -> dict[str, object]:
+        metrics: dict[str, object] = {key: scores.metrics.get(key) for key in self._keys}
+        if {len(scores.confusion), *map(len, scores.confusion)} == {self._classes}:
+            metrics["confusion"] = scores.confusion
+        return metrics
+
+    def _list_link_problems(self, t: float) -> Iterator[events.Event]:
+        """Name each lasting failure to reach a site, unless an absent twin has explained it."""
+        node = self.node
+        failing = {site: text for site, text in node.courier.problems.items() if text}
+        self._told -= self._failing_since.keys() - failing.keys()
+        self._failing_since = {site: self._failing_since.get(site, t) for site in failing}
+        for site, since in self._failing_since.items():
+            card, status = node.members.cards.get(site), node.board.get_status(site)
+            if site in self._told or t - since <= 2 * node.board.absent_after or card is None:
+                continue
+            self._told.add(site)
+            if self._absent.isdisjoint(card.seats) and not (status and status.leaving):
+                yield events.Notice(t=t, text=f"cannot reach {site}: {failing[site]}")

@@ -1,0 +1,151 @@
+"""Assemble a node: the gateway, the courier, and a driver for each twin of the site."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+from p2pftl import codes
+from p2pftl.atomic_write import write_atomically
+from p2pftl.errors import UsageError
+from p2pftl.events import Event
+from p2pftl.live.membership.cards import Card, Members
+from p2pftl.live.membership.federation_file import Outline
+from p2pftl.live.membership.site import Site
+from p2pftl.live.network.courier import Courier
+from p2pftl.live.network.gateway import Gateway
+from p2pftl.live.network.spool import MessageId, Spool
+from p2pftl.live.network.station import Station
+from p2pftl.live.network.status import StatusBoard, Swap, TwinStatus
+from p2pftl.live.node.driver import Driver, Occupant, RunClock, Surroundings
+from p2pftl.live.node.host import OUTBOX_FOLDER
+from p2pftl.live.node.presence import Presence
+
+INBOX_FOLDER = "inbox"
+STATUSES_FILE = "statuses.json"
+TICK_SECONDS = 0.5
+ABSENT_AFTER = 2.0, 60.0  # one deadline, but within these bounds, s
+LAST_SWAP_SECONDS = 3.0
+T = TypeVar("T")
+
+
+@dataclass
+class Node:
+    """One site in a federation.
+
+    Attributes:
+        folder: holds its messages, saved states and records
+        occupants: its twins and cloud, by name
+        record: gets their events
+    """
+
+    site: Site
+    outline: Outline
+    members: Members
+    folder: Path
+    occupants: Mapping[str, Occupant]
+    clock: RunClock
+    record: Callable[[Event], None]
+    drivers: dict[str, Driver] = field(default_factory=dict, init=False)
+    started: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+
+    def __post_init__(self) -> None:
+        name, size = self.site.config.name, self.outline.message_bytes
+        absent_after = min(max(self.outline.deadline, ABSENT_AFTER[0]), ABSENT_AFTER[1])
+        key = self.site.keys.signing
+        self.board = StatusBoard(name, key, self.members, absent_after, self._describe_twins)
+        self.presence = Presence(self.board, self.outline)
+        inbox, self._outbox = (Spool(self.folder / f, size) for f in (INBOX_FOLDER, OUTBOX_FOLDER))
+        identity = self.site.identity_file
+        self.station = Station(name, identity, self.members, self.board, inbox, self._deliver)
+        self._gateway = Gateway(self.station)
+        self._known_cards: dict[str, Card] = {}
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all twins of this site have finished their rounds."""
+        twins = self.site.config.twins
+        return all(name in self.drivers and self.drivers[name].state == "done" for name in twins)
+
+    async def run(self, watch: Callable[[Node], Awaitable[T]]) -> T:
+        """Serve and learn until `watch` returns, and return its result.
+
+        Raises:
+            P2pftlError: if the port cannot be used, a twin fails, or the site was removed
+        """
+        self._load_statuses()
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                self.courier = Courier(self.station, self._outbox, self.site.config.proxy, tasks)
+                parts = Surroundings(
+                    self.folder, self.station, self.courier, self.presence, self.clock,
+                    self.started, self.record,
+                )  # fmt: skip
+                self.drivers = {n: Driver(n, one, parts) for n, one in self.occupants.items()}
+                if address := self.site.config.bind_address:
+                    await self._gateway.start(*address)
+                loops = [self._supervise(), *(driver.run() for driver in self.drivers.values())]
+                running = [tasks.create_task(loop) for loop in loops]
+                result = await watch(self)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self.courier.swap_with_all(), LAST_SWAP_SECONDS)
+                for task in running:
+                    task.cancel()
+                self.courier.stop()
+        except BaseExceptionGroup as group:
+            raise find_first_error(group) from None
+        finally:
+            await self._gateway.stop()
+        return result
+
+    def save_statuses(self) -> None:
+        """Save the newest statuses: those of sites that have left cannot be asked for again."""
+        swap = self.board.make_swap(self.members.listed.version)
+        write_atomically(self.folder / STATUSES_FILE, swap.model_dump_json())
+
+    def _load_statuses(self) -> None:
+        with suppress(OSError, ValueError):  # the other sites have them too
+            saved = Swap.model_validate_json((self.folder / STATUSES_FILE).read_bytes())
+            old = {s: one.model_copy(update={"age": 1e9}) for s, one in saved.statuses.items()}
+            self.board.take_swap(saved.model_copy(update={"statuses": old}))
+
+    async def _supervise(self) -> None:
+        while True:
+            if self.members.cards != self._known_cards:
+                self._apply_members()
+            if not self.started.is_set() and not self.presence.list_awaited():
+                self.clock.start()
+                self.started.set()
+            await self.station.news.wait(TICK_SECONDS)
+
+    def _apply_members(self) -> None:
+        members, name = self.members, self.site.config.name
+        if name not in members.cards:
+            problem = f"{name} was removed from the federation, or its card was replaced"
+            raise UsageError(codes.NOT_A_MEMBER, problem, fix="ask the organiser")
+        self._known_cards = members.cards
+        self.board.forget_others()
+        self._gateway.trust_members()
+        self.courier.connect_members()
+        self.station.inbox.remove_where(lambda m: not all(map(members.find_owner, m.pair)))
+        for driver in self.drivers.values():
+            driver.wake.notify()
+
+    def _describe_twins(self) -> dict[str, TwinStatus]:
+        return {name: driver.describe() for name, driver in self.drivers.items()}
+
+    def _deliver(self, message: MessageId) -> None:
+        self.drivers[message.receiver].deliver(message)
+        if not self.started.is_set():  # somebody has begun, so this site's statuses are stale
+            self.courier.urgent.notify()
+
+
+def find_first_error(error: BaseException) -> BaseException:
+    """Return the first exception in nested exception groups."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error

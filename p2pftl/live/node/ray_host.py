@@ -1,0 +1,43 @@
+"""Run a host as an actor on the site's private Ray cluster."""
+
+from __future__ import annotations
+
+import signal
+from typing import Any
+
+import ray
+from ray.exceptions import RayError
+
+from p2pftl.live.node.host import Host, HostDied, raise_returned
+
+
+class TwinActor(Host):
+    """Host in a process of its own; the node decides what Ctrl-C means."""
+
+    def __init__(self, name: str) -> None:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        super().__init__(name)
+
+
+class RayHost:
+    """Handle of a `TwinActor`, which the dashboard shows under the twin's name."""
+
+    def __init__(self, name: str) -> None:
+        self._name, self._starts = name, 0
+        self._start_actor()
+
+    async def call(self, method: str, *arguments: Any) -> Any:
+        try:
+            return raise_returned(await self._actor.call.remote(method, *arguments))
+        except RayError:
+            raise HostDied from None
+
+    def replace(self) -> None:
+        ray.kill(self._actor)
+        self._start_actor()
+
+    def _start_actor(self) -> None:
+        self._starts += 1
+        # Two threads, so that a twin takes messages while it trains.
+        options = {"name": f"{self._name} #{self._starts}", "num_cpus": 0, "max_concurrency": 2}
+        self._actor: Any = ray.remote(TwinActor).options(**options).remote(self._name)

@@ -1,0 +1,69 @@
+"""Sum up the events of one twin to the status that leaves its site."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from typing import Any
+
+from p2pftl import events
+from p2pftl.live.network.status import Scores, TwinStatus
+
+KEPT_SCORES = 4  # so that a site which misses a status misses no evaluation
+
+
+class Tally:
+    """Event sink for one twin or the cloud. Nothing that it does not name can leave the site.
+
+    Attributes:
+        scored_keys: metrics to share; none if the site keeps its scores to itself
+    """
+
+    def __init__(self, scored_keys: tuple[str, ...] = ()) -> None:
+        self.scored_keys = scored_keys
+        self.fields: dict[str, Any] = {"round": 0, "bytes_sent": 0, "scores": ()}
+        self._test_images = 0
+        self._heard: Counter[str] = Counter()
+        self._last_heard: dict[str, int] = {}
+        self._refused: Counter[str] = Counter()
+
+    def __call__(self, event: events.Event) -> None:
+        fields = self.fields
+        match event:
+            case events.TwinReady():
+                fields["train"], self._test_images = event.train, event.test
+            case events.MessageSent():
+                fields["bytes_sent"] += event.bytes
+            case events.MessageReceived() if event.round > self._last_heard.get(event.sender, -1):
+                self._last_heard[event.sender] = event.round
+                self._heard[event.sender] += 1
+            case events.MessageRefused():
+                self._refused[event.code] += 1
+            case events.Merged():
+                fields["partners"] = tuple(sorted(event.weights))
+            case events.RoundDone() | events.CloudMerged():
+                fields["round"] = event.round + 1
+            case events.PrivacySpent():
+                fields["steps"], fields["epsilon"] = event.steps, min(float(event.epsilon), 1e15)
+            case events.TwinDone():
+                fields["model"] = event.model
+            case events.Scored(split="test") if self.scored_keys:
+                fields["scores"] = (*fields["scores"], self._convert_scores(event))[-KEPT_SCORES:]
+
+    def make_status(self, **others: Any) -> TwinStatus:
+        """Return the status, with the `others` of its fields that no event gives."""
+        return TwinStatus(
+            **self.fields, heard=dict(self._heard), refused=dict(self._refused), **others
+        )
+
+    def _convert_scores(self, event: events.Scored) -> Scores:
+        values = {key: event.metrics.get(key) for key in self.scored_keys}
+        return Scores(
+            round=event.round,
+            images=self._test_images,
+            metrics={
+                k: None if v is None or not math.isfinite(v) else float(v)
+                for k, v in values.items()
+            },
+            confusion=tuple(tuple(map(int, row)) for row in event.metrics.get("confusion") or ()),
+        )

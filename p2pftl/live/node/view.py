@@ -1,0 +1,140 @@
+"""The whole network as one node sees it, for `p2pftl site status` and for Prometheus."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from pathlib import Path
+
+from prometheus_client import CollectorRegistry, start_http_server
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from p2pftl import codes
+from p2pftl.errors import UsageError
+from p2pftl.live.membership.records import Record
+from p2pftl.live.network.status import TwinStatus
+from p2pftl.simulation.processes import find_process, is_process_alive
+
+VIEW_FILE = "status.json"
+_TWIN_GAUGES = {
+    "round": "Completed rounds",
+    "incarnation": "Starts of the twin",
+    "busy_seconds": "Mean time per round for training and evaluation",
+    "epsilon": "Privacy spent",
+}
+
+
+class SiteView(Record):
+    """One member as this node sees it.
+
+    Attributes:
+        age: seconds since its newest status, None if there is none
+        problem: why it is absent or cannot be reached; "" if all is well
+    """
+
+    present: bool
+    age: float | None
+    problem: str
+    twins: dict[str, TwinStatus]
+
+
+class NetworkView(Record):
+    """All members as one node sees them.
+
+    Attributes:
+        process: id and start time of the node's process
+        waiting: what the node waits for; "" while it learns
+        pending: sites whose cards the operator has not confirmed
+        links: addresses of the dashboard and the metrics
+    """
+
+    taken_at: datetime
+    process: tuple[int, float]
+    waiting: str
+    sites: dict[str, SiteView]
+    pending: tuple[str, ...]
+    links: dict[str, str]
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the node that wrote this view is running."""
+        process = find_process(*self.process)
+        return process is not None and is_process_alive(process)
+
+
+def read_view(folder: Path) -> NetworkView:
+    """Return the view that the node of a run folder wrote last.
+
+    Raises:
+        UsageError: E501 if there is none
+    """
+    try:
+        return NetworkView.model_validate_json((folder / VIEW_FILE).read_bytes())
+    except (OSError, ValueError):
+        problem, fix = (
+            "the node has not written a status yet",
+            "p2pftl run NAME.federation starts it",
+        )
+        raise UsageError(codes.RUN_NOT_FOUND, problem, where=str(folder), fix=fix) from None
+
+
+class _Collector:
+    def __init__(self, get_view: Callable[[], NetworkView | None]) -> None:
+        self._get_view = get_view
+
+    def collect(self) -> Iterator[Metric]:
+        view, labels = self._get_view(), ["site", "twin"]
+        present = GaugeMetricFamily("p2pftl_site_present", "1 if heard lately", labels=["site"])
+        age = GaugeMetricFamily(
+            "p2pftl_site_status_age_seconds", "Age of its status", labels=["site"]
+        )
+        gauges = {
+            key: GaugeMetricFamily(f"p2pftl_twin_{key}", text, labels=labels)
+            for key, text in _TWIN_GAUGES.items()
+        }
+        state = GaugeMetricFamily("p2pftl_twin_state", "1 for its state", labels=[*labels, "state"])
+        score = GaugeMetricFamily(
+            "p2pftl_twin_score", "Shared test score", labels=[*labels, "metric"]
+        )
+        sent = CounterMetricFamily("p2pftl_twin_sent_bytes", "Bytes of its messages", labels=labels)
+        refused = CounterMetricFamily(
+            "p2pftl_twin_refused", "Refused messages", labels=[*labels, "code"]
+        )
+        for name, site in view.sites.items() if view else ():
+            present.add_metric([name], site.present)
+            if site.age is not None:
+                age.add_metric([name], site.age)
+            for twin, status in site.twins.items():
+                for key, gauge in gauges.items():
+                    gauge.add_metric([name, twin], getattr(status, key))
+                state.add_metric([name, twin, status.state], 1)
+                sent.add_metric([name, twin], status.bytes_sent)
+                for code, count in status.refused.items():
+                    refused.add_metric([name, twin, code], count)
+                for key, value in status.scores[-1].metrics.items() if status.scores else ():
+                    if value is not None:
+                        score.add_metric([name, twin, key], value)
+        yield from (present, age, *gauges.values(), state, score, sent, refused)
+
+
+@contextmanager
+def serve_metrics(port: int, get_view: Callable[[], NetworkView | None]) -> Iterator[str]:
+    """Serve Prometheus metrics on loopback, and give their URL.
+
+    Raises:
+        UsageError: E603 if the port is in use
+    """
+    registry = CollectorRegistry()
+    registry.register(_Collector(get_view))
+    try:
+        server, thread = start_http_server(port, "127.0.0.1", registry)
+    except OSError:
+        problem, fix = f"cannot listen on 127.0.0.1:{port}", "change metrics_port in site.yaml"
+        raise UsageError(codes.PORT_UNAVAILABLE, problem, fix=fix) from None
+    try:
+        yield f"http://127.0.0.1:{server.server_port}/metrics"
+    finally:
+        server.shutdown()
+        server.server_close()
+        thread.join()

@@ -1,0 +1,155 @@
+"""Write a federation file from a scenario and the sites' cards, and change its members."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Sequence
+from datetime import UTC, date, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+from p2pftl import codes
+from p2pftl.errors import UsageError, suggest_name
+from p2pftl.live.live_scenario import make_live_values, outline_plan
+from p2pftl.live.membership.cards import Card, MemberList, Members, check_cards
+from p2pftl.live.membership.consent import ConsentStore, find_paths
+from p2pftl.live.membership.federation_file import (
+    SCENARIO_ENTRY,
+    FederationFile,
+    Terms,
+    read_federation,
+    write_federation,
+)
+from p2pftl.live.membership.records import RELEASE, Signed
+from p2pftl.live.membership.site import Site
+from p2pftl.live.site_plan import (
+    DATA_KEYS,
+    SIMULATED_DATA_KEYS,
+    build_site_federation,
+    load_site_scenario,
+)
+from p2pftl.policy_files import CODE_FOLDER, find_policy_files
+from p2pftl.scenario.plan import add_network
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_yaml
+
+
+def create_federation(
+    scenario: Scenario, path: Path, cards: Sequence[Card], site: Site, out: Path, days: int
+) -> tuple[FederationFile, list[str]]:
+    """Write a federation file. No data are read.
+
+    Args:
+        path: file of the scenario
+        site: the organiser's own site, whose key signs the member list
+        days: number of days for which the federation lasts
+
+    Returns:
+        The file, and notes on settings that live mode ignores.
+
+    Raises:
+        P2pftlError: if the scenario cannot run live, or the cards do not fit it
+    """
+    values, notes = make_live_values(scenario)
+    notes += _localise_data(values)
+    plan = add_network(build_site_federation(load_site_scenario(values, path)))
+    outline = outline_plan(plan)
+    check_cards(cards, outline.receivers)
+    values["compute"]["precision"] = plan.compute.precision  # all sites need the same
+    files = _bundle_files(values, plan.scenario)
+    files[SCENARIO_ENTRY] = dump_yaml(values).encode()
+    terms = Terms(
+        name=scenario.name,
+        release=RELEASE,
+        organiser=site.keys.derive_public_keys().signing,
+        ends=get_today() + timedelta(days),
+        salt=os.urandom(32),
+        outline=outline,
+        files={entry: hashlib.sha256(content).hexdigest() for entry, content in files.items()},
+    )
+    listed = MemberList(version=1, cards=tuple(cards))
+    write_federation(out, terms, files, Signed.sign(listed, site.keys.signing, terms.fingerprint))
+    return read_federation(out), notes
+
+
+def change_members(
+    file: FederationFile, site: Site, added: Sequence[Card], removed: Sequence[str]
+) -> Members:
+    """Sign the next member list; write it to the file, and to the site for its node to spread.
+
+    An added card replaces one of the same site.
+
+    Raises:
+        UsageError: E642 if the site is not the organiser, E641 if the cards do not fit
+    """
+    terms, members = file.terms, file.list_members()
+    if site.keys.derive_public_keys().signing != terms.organiser:
+        problem = "only the site that made a federation can change its members"
+        raise UsageError(codes.NOT_A_MEMBER, problem, fix="name that site with --site")
+    store = ConsentStore(site, terms)
+    store.refresh(members)  # the file may be an old copy
+    cards = {card.site: card for card in members.listed.cards}
+    for name in removed:
+        if cards.pop(name, None) is None:
+            raise UsageError(
+                codes.NOT_A_MEMBER, f"{name} is no member", fix=suggest_name(name, cards)
+            )
+    cards |= {card.site: card for card in added}
+    check_cards(list(cards.values()), terms.outline.receivers)
+    listed = MemberList(version=members.listed.version + 1, cards=tuple(cards.values()))
+    members.update(Signed.sign(listed, site.keys.signing, terms.fingerprint))
+    file.replace_members(members.signed)
+    if store.is_given:
+        store.confirm(card.fingerprint for card in added)
+    store.refresh(members)
+    return members
+
+
+def get_today() -> date:
+    """Return the date in UTC; only the end of a federation depends on it."""
+    return datetime.now(UTC).date()
+
+
+def _localise_data(values: dict[str, Any]) -> list[str]:
+    """Remove everything about the organiser's own files, and return notes on it."""
+    data = values["data"]
+    ignored = [f"data.{key}" for key in (*DATA_KEYS, *SIMULATED_DATA_KEYS[1:]) if data.get(key)]
+    values["data"] = {
+        key: None if key in DATA_KEYS else part
+        for key, part in data.items()
+        if key not in SIMULATED_DATA_KEYS
+    }
+    values["evaluate"]["lead"] = "all"
+    return [f"{', '.join(ignored)}: ignored, because each site has its own data"] * bool(ignored)
+
+
+def _bundle_files(values: dict[str, Any], scenario: Scenario) -> dict[str, bytes]:
+    """Return the files that the values name, by entry, and make the values name the entries."""
+    files = {f"{CODE_FOLDER}/{file.stem}.py": file.source for file in find_policy_files(scenario)}
+    for number, (path, text) in enumerate(list(find_paths(values))):
+        if os.path.isfile(text):
+            name, content = re.sub(r"[^\w.-]", "_", Path(text).name)[-100:], Path(text).read_bytes()
+        else:
+            name, content = f"{text}.safetensors", _download_weights(scenario)
+        entry = f"files/{name}" if f"files/{name}" not in files else f"files/{number}-{name}"
+        files[entry] = content
+        holder: Any = values
+        for key in path[:-1]:
+            holder = holder[key]
+        holder[path[-1]] = entry
+    return files
+
+
+def _download_weights(scenario: Scenario) -> bytes:
+    """Return the torchvision weights that a scenario names, so that no site downloads any."""
+    from safetensors.torch import save
+
+    from p2pftl.learning.networks.weights import download_torchvision_weights
+
+    if scenario.weights_key != ("model", "weights") or scenario.weights is None:
+        problem = "a federation needs the first weights of this task as a file"
+        raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, fix="give a .safetensors file")
+    tensors = download_torchvision_weights(scenario.model, "model.weights")
+    return save({name: tensor.contiguous() for name, tensor in tensors.items()})

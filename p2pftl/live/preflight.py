@@ -1,0 +1,184 @@
+"""Check a site before a run: disk, data, privacy budget, training time, links and deadline."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import math
+import os
+import shutil
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from operator import call
+
+from p2pftl import codes
+from p2pftl.errors import CheckpointError, P2pftlError
+from p2pftl.live.admission import Admission
+from p2pftl.live.live_scenario import make_live_factory
+from p2pftl.live.membership.cards import Card
+from p2pftl.live.membership.records import RELEASE
+from p2pftl.live.network.remote import Remote, RequestFailed
+from p2pftl.live.network.spool import QUOTA_MESSAGES, RESERVED_BYTES
+from p2pftl.live.network.station import STALL_SECONDS
+from p2pftl.live.privacy_account import PrivacyAccount
+from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
+from p2pftl.protocol import io as protocol_io
+from p2pftl.protocol.security.key_files import KeyFolder
+from p2pftl.protocol.twin import Twin
+from p2pftl.results.formatting import format_bytes, format_seconds
+from p2pftl.runner.run_folder import RunFolder
+from p2pftl.scenario.plan import Plan
+from p2pftl.terminal_text import format_count
+
+PROBE_BYTES = 1 << 16, 1 << 19, 1 << 22
+LONG_PROBE_SECONDS = 0.5
+
+
+@dataclass(frozen=True)
+class Finding:
+    """Result of one check; `verdict` is "ok", "note" or "FAILED"."""
+
+    subject: str
+    text: str
+    verdict: str = "ok"
+
+
+def check_site(admission: Admission) -> Iterator[Finding]:
+    """Run all checks, and yield each result as soon as it is known. No model leaves the site.
+
+    Raises:
+        P2pftlError: if the disk, the data or the privacy budget do not allow a run
+    """
+    site, terms = admission.site, admission.file.terms
+    yield Finding("federation", f"signature, hashes, this site's keys and version {RELEASE}")
+    yield Finding("disk", check_disk(admission))
+    message_bytes = 4 * terms.outline.shared
+    with closing(RunFolder(admission.folder, "", force=False, resume=True)):
+        if site.config.seats:
+            plan = plan_site(
+                admission.file, read_site_data(admission.file, site, admission.folder), call
+            )
+            check_privacy_limit(admission, plan)
+            message_bytes = plan.dataless.predict_cost()["message_bytes"]
+            for name, twin_plan in plan.twins.items():
+                yield from _check_twin(admission, name, twin_plan)
+        yield from _check_port(admission)
+    for card in admission.members.cards.values():
+        if card.url and card.site != site.config.name:
+            yield _check_link(admission, card, message_bytes)
+
+
+def check_disk(admission: Admission) -> str:
+    """Check that there is room for a round's messages and states, and describe the room.
+
+    Raises:
+        CheckpointError: E509
+    """
+    outline, name = admission.file.terms.outline, admission.site.config.name
+    cards = admission.members.cards.values()
+    own = admission.site.config.seats
+    kept = {seat for card in cards if name in card.inboxes for seat in card.seats} | {*own}
+    pairs = sum(r in kept or s in own for s, others in outline.receivers.items() for r in others)
+    # A dense message has half the largest size; a state holds model, best model and optimiser.
+    needed = RESERVED_BYTES + (pairs + QUOTA_MESSAGES * len(own)) * outline.message_bytes
+    free = shutil.disk_usage(admission.site.folder).free
+    text = f"{format_bytes(free)} free, about {format_bytes(needed)} needed"
+    if free < needed:
+        raise CheckpointError(
+            codes.DISK_FULL, text, where=str(admission.site.folder), fix="free some space"
+        )
+    return text
+
+
+def check_privacy_limit(admission: Admission, plan: SitePlan) -> None:
+    """Raise E644 if this federation and earlier ones would exceed the site's `max_epsilon`."""
+    for name, twin_plan in plan.twins.items():
+        account = PrivacyAccount(admission.site, name, admission.file.terms.fingerprint)
+        account.check(plan_epsilon(twin_plan, name))
+
+
+def plan_epsilon(plan: Plan, twin: str) -> float:
+    """Return the most that a twin can spend, crashes included; inf without such a limit."""
+    planned = plan.privacy.get(twin)
+    return (planned and planned.mechanism.privacy.epsilon) or math.inf
+
+
+def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding]:
+    shard, classes = plan.shards[name], plan.catalogue.classes
+    parts = {"training": shard.train, "validation": shard.validation, "test": shard.test}
+    counts = ", ".join(f"{len(samples):,} {part}" for part, samples in parts.items())
+    patients = format_count(len({sample.patient for sample in plan.catalogue.samples}), "patient")
+    yield Finding(name, f"{counts} images of {patients}; {', '.join(classes)}")
+    yield from (Finding(name, note, "note") for note in plan.catalogue.notes)
+    keys = KeyFolder(admission.members.make_key_ring(), folder=admission.site.keys_folder)
+    twin = make_live_factory(plan, keys, admission.file.terms.outline)(name)
+    assert isinstance(twin, Twin)
+    twin.handle(0.0, protocol_io.RoundDue())
+    began = time.monotonic()
+    outcome, seconds = twin.train(), time.monotonic() - began
+    if isinstance(outcome, P2pftlError):
+        yield Finding(name, f"one round of training diverged: {outcome.problem}", "FAILED")
+        return
+    text, deadline = (
+        f"one round of training takes {format_seconds(seconds)}",
+        admission.file.terms.outline.deadline,
+    )
+    if seconds <= deadline:
+        yield Finding(name, text)
+    else:
+        yield Finding(
+            name, f"{text}; a partner that is over {deadline:g} s faster does not wait", "note"
+        )
+
+
+def _check_port(admission: Admission) -> Iterator[Finding]:
+    if address := admission.site.config.bind_address:
+        host, port = address
+        family = socket.AF_INET6 if ":" in (host or "") else socket.AF_INET
+        try:
+            socket.create_server((host or "", port), family=family).close()
+        except OSError as error:
+            reason = os.strerror(error.errno or 0).lower()
+            yield Finding(
+                "port", f"cannot listen on {port}: {reason}; see listen in site.yaml", "FAILED"
+            )
+        else:
+            yield Finding("port", f"{port} is free; the firewall must let the other sites reach it")
+
+
+def _check_link(admission: Admission, card: Card, message_bytes: int) -> Finding:
+    site, outline = admission.site, admission.file.terms.outline
+    place = f"{card.url}{' through the proxy' if site.config.proxy else ''}"
+    try:
+        rate = asyncio.run(_measure_rate(admission, card))
+    except RequestFailed as error:
+        return Finding(card.site, f"{place}: {error}; is its node running?", "FAILED")
+    # All messages of a round share this site's uplink.
+    seconds = sum(len(outline.receivers[name]) for name in site.config.seats) * message_bytes / rate
+    text = (
+        f"{place}: {8 * rate / 1e6:.3g} Mbit/s, a round's messages take {format_seconds(seconds)}"
+    )
+    if seconds <= outline.deadline:
+        return Finding(card.site, text)
+    return Finding(
+        card.site, f"{text}, longer than the deadline of {outline.deadline:g} s", "FAILED"
+    )
+
+
+async def _measure_rate(admission: Admission, card: Card) -> float:
+    """Return the bytes per second that this site can send to another."""
+    site = admission.site
+    remote = Remote(card, site.identity_file, admission.members.fingerprint, site.config.proxy)
+    try:
+        await remote.call("POST", "/probe", STALL_SECONDS / 3, 16)  # the handshake is not timed
+        for size in PROBE_BYTES:
+            began = time.monotonic()
+            await remote.call("POST", "/probe", STALL_SECONDS, 16, data=io.BytesIO(bytes(size)))
+            if (seconds := time.monotonic() - began) > LONG_PROBE_SECONDS:
+                break
+    finally:
+        await remote.close()
+    return size / seconds

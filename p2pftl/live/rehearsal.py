@@ -1,0 +1,171 @@
+"""Rehearse a live run on this machine: one node per twin, with TLS on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import socket
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+
+from p2pftl.live.live_run import Hosts, LiveResults, open_hosts
+from p2pftl.live.live_scenario import load_values, make_live_factory, make_live_values, outline_plan
+from p2pftl.live.membership.cards import MemberList, Members
+from p2pftl.live.membership.records import Signed
+from p2pftl.live.membership.site import Site, create_site
+from p2pftl.live.node.driver import Occupant, RunClock
+from p2pftl.live.node.host import HostDied
+from p2pftl.live.node.node import Node, find_first_error
+from p2pftl.protocol.security.key_files import KeyFolder
+from p2pftl.report.terminal.console_log import RunDisplay
+from p2pftl.report.terminal.live import choose_display
+from p2pftl.runner.event_sinks import OpenedSink, check_sinks
+from p2pftl.runner.run import finish_run
+from p2pftl.runner.run_folder import NODES_FOLDER, PREVIEWS_FOLDER, SINKS_FOLDER, RunFolder
+from p2pftl.runner.run_pass import PassOutcome, create_planned_event
+from p2pftl.runner.signals import InterruptHandler, block_signals
+from p2pftl.scenario.federation import build_federation
+from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.terminal_text import print_text
+from p2pftl.world.topology import CLOUD
+
+WATCH_SECONDS = 0.05
+
+
+def rehearse(
+    scenario: Scenario,
+    path: Path,
+    out: Path | None,
+    executor: str,
+    *,
+    quiet: bool = False,
+    force: bool = False,
+    time_limit: float | None = None,
+) -> int:
+    """Run a scenario live, with the data split as in the simulator, and write its run folder.
+
+    Args:
+        path: file of the scenario; the other arguments are those of `run_scenario`
+
+    Returns:
+        The exit code, as `run_scenario` does.
+
+    Raises:
+        P2pftlError: E645 if the scenario cannot run live, and all that a user can correct
+    """
+    values, notes = make_live_values(scenario)
+    scenario = replace(load_values(values, path), sinks=scenario.sinks)
+    check_sinks(scenario.sinks)
+    for note in () if quiet else notes:
+        print_text(f"note {note}")
+    folder, view = RunFolder(out, scenario.name, force=force), choose_display(quiet)
+    with closing(folder), InterruptHandler(time_limit) as interrupts:
+        with ExitStack() as stack:
+            try:
+                with block_signals():
+                    stack.enter_context(view)
+                plan, hosts = _prepare(scenario, executor, view, interrupts, stack)
+                folder.write_scenario(dump_scenario(scenario), scenario.files)
+            except BaseException:
+                folder.discard()
+                raise
+            stack.callback(shutil.rmtree, folder.path / NODES_FOLDER, ignore_errors=True)
+            planned = create_planned_event(plan)
+            planned = replace(planned, facts={**planned.facts, "live": {}})
+            sinks = [OpenedSink(sink, folder.path / SINKS_FOLDER) for sink in scenario.sinks]
+            results = LiveResults(folder.path, plan, planned, [view, *sinks])
+            view.show_status("starting the nodes")
+            outcome = asyncio.run(
+                _run_plan(plan, hosts, results, lambda: interrupts.stop_requested)
+            )
+            results.close(outcome)
+        code = finish_run(folder.path, outcome, None, executor, results.journal.wall_seconds, "")
+        return interrupts.exit_code or code
+
+
+def create_loopback_sites(
+    folder: Path, names: Iterable[str]
+) -> tuple[dict[str, Site], Signed, bytes]:
+    """Create a site with new keys and a free port for each twin and the cloud.
+
+    Returns:
+        The sites, their member list as the first one signs it, and a random fingerprint.
+    """
+    sites = {}
+    with ExitStack() as stack:  # all ports are held at once, so that they differ
+        for name in names:
+            port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            seat = {"cloud": True} if name == CLOUD else {"twins": {name: {"max_samples": 10**9}}}
+            settings = {"name": name, "url": f"https://127.0.0.1:{port}", **seat}
+            sites[name] = create_site(folder / name, settings)
+    listed = MemberList(version=1, cards=tuple(site.make_card() for site in sites.values()))
+    fingerprint = os.urandom(32)
+    return (
+        sites,
+        Signed.sign(listed, next(iter(sites.values())).keys.signing, fingerprint),
+        fingerprint,
+    )
+
+
+def _prepare(
+    scenario: Scenario,
+    executor: str,
+    view: RunDisplay,
+    interrupts: InterruptHandler,
+    stack: ExitStack,
+) -> tuple[Plan, Hosts]:
+    with interrupts.allow_interrupts():
+        view.show_status("reading the scenario's data")
+        federation = build_federation(scenario)
+        federation = federation.prepare_data(lambda *done: view.show_progress("studies", *done))
+    hosts = stack.enter_context(open_hosts(federation.names, executor, view, interrupts))
+    with interrupts.allow_interrupts():
+        view.show_status("importing torch")
+        return add_network(federation, hosts.make_torch_runner(scenario.files)), hosts
+
+
+async def _run_plan(
+    plan: Plan, hosts: Hosts, results: LiveResults, must_stop: Callable[[], bool]
+) -> PassOutcome:
+    nodes = _build_nodes(plan, hosts, results)
+    saved: set[str] = set()
+
+    async def watch(node: Node) -> None:
+        name = node.site.config.name
+        while not (must_stop() or saved >= set(plan.topology.names)):
+            await asyncio.sleep(WATCH_SECONDS)
+            if name not in (*saved, CLOUD) and all(other.is_done for other in nodes):
+                try:
+                    await results.save_models(name, hosts.by_name[name], plan)
+                except HostDied:  # its driver revives it
+                    continue
+                saved.add(name)
+
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            for node in nodes:
+                tasks.create_task(node.run(watch))
+    except ExceptionGroup as group:
+        error = find_first_error(group)
+        assert isinstance(error, Exception)
+        return results.judge(False, error=error)
+    return results.judge(saved >= set(plan.topology.names))
+
+
+def _build_nodes(plan: Plan, hosts: Hosts, results: LiveResults) -> list[Node]:
+    folder, outline, clock = results.folder.absolute(), outline_plan(plan), RunClock()
+    sites, signed, fingerprint = create_loopback_sites(folder / NODES_FOLDER, plan.names)
+    cards = MemberList.model_validate_json(signed.content).cards
+    nodes = []
+    for name, site in sites.items():
+        members = Members(fingerprint, cards[0].key, signed, [card.fingerprint for card in cards])
+        keys = KeyFolder(members.make_key_ring(), folder=site.keys_folder)
+        factory = make_live_factory(plan, keys, outline, folder / PREVIEWS_FOLDER)
+        occupants = {name: Occupant(hosts.by_name[name], factory)}
+        nodes.append(Node(site, outline, members, site.folder, occupants, clock, results.journal))
+    return nodes

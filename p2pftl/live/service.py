@@ -1,0 +1,75 @@
+"""Write the systemd unit that keeps a node running."""
+
+from __future__ import annotations
+
+import pwd
+import sys
+from pathlib import Path
+
+from p2pftl.live.admission import Admission
+
+_UNIT = """\
+# Save as /etc/systemd/system/p2pftl-{name}.service, then: systemctl enable --now p2pftl-{name}
+[Unit]
+Description=p2pftl node of {site} in the federation {name}
+Wants=network-online.target
+After=network-online.target
+RequiresMountsFor={mounts}
+
+[Service]
+User={user}
+ExecStart={command}
+Restart=always
+RestartSec=10
+# 0 and 3: the federation is over. 2: an error that needs the operator.
+RestartPreventExitStatus=0 2 3
+SuccessExitStatus=3 143
+# The node ends its Ray processes itself.
+KillMode=mixed
+Environment={home}
+UMask=0077
+NoNewPrivileges=yes
+PrivateTmp=yes
+ProtectSystem=strict
+ProtectHome=read-only
+ReadWritePaths={folder}
+ReadOnlyPaths={data}
+CapabilityBoundingSet={capability}
+AmbientCapabilities={capability}
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def format_unit(admission: Admission) -> str:
+    """Return a unit that runs the node as the owner of the site folder, with read-only data."""
+    site, file = admission.site, admission.file.path.absolute()
+    twins, address = site.config.twins.values(), site.config.bind_address
+    data = sorted(
+        {path for t in twins for path in (t.path, t.manifest, t.boxes, t.annotations) if path}
+    )
+    owner = site.folder.stat().st_uid
+    users = {entry.pw_uid: entry.pw_name for entry in pwd.getpwall()}
+    return _UNIT.format(
+        name=admission.file.terms.name,
+        site=site.config.name,
+        user=users.get(owner, owner),
+        command=_quote(sys.executable, "-m", "p2pftl", "run", file, "--site", site.folder).replace(
+            "$", "$$"
+        ),
+        home=_quote(f"HOME={site.folder}"),  # Ray keeps its token there
+        mounts=_quote(site.folder, *data),
+        folder=_quote(site.folder),
+        data=_quote(*data),
+        capability="CAP_NET_BIND_SERVICE" if address and address[1] < 1024 else "",
+    )
+
+
+def _quote(*words: str | Path) -> str:
+    """Join words as systemd.syntax(7) reads them."""
+    texts = [str(word).replace("%", "%%") for word in words]
+    escaped = [
+        text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") for text in texts
+    ]
+    return " ".join(f'"{text}"' if {*text} & {*" \t'\\"} else text for text in escaped)

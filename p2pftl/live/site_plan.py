@@ -1,0 +1,191 @@
+"""Plan the run of one site, which sees the whole graph but only its own data."""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from p2pftl import codes
+from p2pftl.atomic_write import write_atomically
+from p2pftl.data.cohort import Catalogue, Shard
+from p2pftl.data.site import get_declared_classes, list_site_samples, split_site
+from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
+from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
+from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, FederationFile
+from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin
+from p2pftl.scenario.federation import Federation, drop_unused_settings
+from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.scenario.schema import Scenario
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
+from p2pftl.world.world import World
+
+DATA_KEYS = ("path", "manifest", "boxes", "annotations")
+"""Keys of `data` that say where the files are, which each site sets for itself."""
+SIMULATED_DATA_KEYS = ("split", "left_out_sites", "permuted_labels")
+TERMS_FOLDER = "terms"
+
+
+@dataclass(frozen=True)
+class SitePlan:
+    """The plans of a site.
+
+    Attributes:
+        whole: with the samples of all its twins, for its report
+        twins: with the source and the samples of one twin each
+        dataless: without any samples, for the cloud
+    """
+
+    whole: Plan
+    twins: Mapping[str, Plan]
+    dataless: Plan
+
+
+def load_site_scenario(
+    values: Mapping[str, Any], path: Path, files: Mapping[str, str] | None = None
+) -> Scenario:
+    """Load the scenario of the terms for one site.
+
+    Args:
+        path: see `load_values`
+        files: the site's values for DATA_KEYS; None to load it without data
+
+    Raises:
+        P2pftlError: if it cannot be used at a site
+    """
+    values = {key: part for key, part in copy.deepcopy(values).items() if key not in SIMULATED_KEYS}
+    data = {key: part for key, part in values["data"].items() if key not in SIMULATED_DATA_KEYS}
+    # A key that the source has stands in the terms as null; one that it needs is never read here.
+    values["data"] = data | (
+        dict.fromkeys(data.keys() & {*DATA_KEYS}, ".") if files is None else {**files}
+    )
+    values |= {"previews": False, "save_predictions": False}
+    force_safe_settings(values)
+    scenario = drop_unused_settings(load_values(values, path))
+    get_declared_classes(scenario.data.source)
+    if None in (getattr(scenario.task, "mean", 0), getattr(scenario.task, "deviation", 1)):
+        problem = "no site sees all targets, so the scenario must give their scale"
+        fix = "set task.mean and task.deviation"
+        raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where="task", fix=fix)
+    source = replace(scenario.data.source, at_site=True)  # type: ignore[type-var]
+    return replace(scenario, data=replace(scenario.data, source=source))
+
+
+def build_site_federation(
+    scenario: Scenario,
+    catalogue: Catalogue | None = None,
+    shards: Mapping[str, Shard] | None = None,
+) -> Federation:
+    """Return the federation with the whole graph and only the given samples, by default none."""
+    topology = scenario.topology.build(scenario.seed)
+    classes = get_declared_classes(scenario.data.source)
+    return Federation(
+        scenario=scenario,
+        world=World(topology, scenario.links, seed=scenario.seed),
+        catalogue=catalogue or Catalogue((), classes, synthetic=False, unit="HU"),
+        acquired_shards=shards or {},
+        acquired_by={name: scenario.build_scanner(name) for name in topology.names},
+    )
+
+
+def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, Federation]:
+    """Load the terms, which runs their code, and list and split the data of each twin.
+
+    Args:
+        folder: the site's folder for this federation
+
+    Returns:
+        The federation of each twin, and under "" one without data.
+
+    Raises:
+        P2pftlError: if the terms or the data cannot be used
+    """
+    with translate_disk_errors("the terms"):
+        file.extract(folder / TERMS_FOLDER)
+    path, values = folder / TERMS_FOLDER / SCENARIO_ENTRY, file.scenario.value
+    values = values | {"compute": values["compute"] | {"device": site.config.device}}
+    federations = {"": build_site_federation(load_site_scenario(values, path))}
+    for name, twin in site.config.twins.items():
+        try:
+            scenario = load_site_scenario(values, path, locate_data(twin, values["data"]))
+            federations[name] = _split_data(scenario, site, name)
+        except P2pftlError as error:
+            raise type(error)(
+                error.code,
+                error.problem,
+                where=f"{name}: {error.where}".rstrip(": "),
+                fix=error.fix,
+            ) from None
+    return federations
+
+
+def plan_site(
+    file: FederationFile,
+    federations: Mapping[str, Federation],
+    run_with_torch: Callable[[Callable[[], Any]], Any],
+) -> SitePlan:
+    """Add the network to the result of `read_site_data`, and check it against the terms.
+
+    Raises:
+        P2pftlError: E641 if the scenario does not do what the operator was shown
+    """
+    dataless = add_network(federations[""], run_with_torch)
+    if outline_plan(dataless) != file.terms.outline:
+        problem = "its scenario has other partners, parameters or times than its terms state"
+        fix = "check that all sites have the organiser's versions of torch and of the networks"
+        raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
+    twins = {
+        name: replace(
+            dataless, scenario=one.scenario, catalogue=one.catalogue, acquired_shards=one.shards
+        )
+        for name, one in federations.items()
+        if name
+    }
+    samples = [
+        replace(sample, patient=f"{name} {sample.patient}")
+        for name, plan in twins.items()
+        for sample in plan.catalogue.samples
+    ]
+    notes = [f"{name}: {note}" for name, plan in twins.items() for note in plan.catalogue.notes]
+    whole = replace(
+        dataless,
+        catalogue=replace(dataless.catalogue, samples=tuple(samples), notes=tuple(notes)),
+        acquired_shards={name: plan.shards[name] for name, plan in twins.items()},
+    )
+    return SitePlan(whole, twins, dataless)
+
+
+def locate_data(twin: SiteTwin, data: Mapping[str, Any]) -> dict[str, str]:
+    """Return a twin's values for DATA_KEYS, or raise E640 if the section `data` lacks one."""
+    files = {key: value for key, value in asdict(twin).items() if key in DATA_KEYS and value}
+    for key in files.keys() - data.keys():
+        problem = f"the federation's data source has no key {key}"
+        raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix="remove it there")
+    if "manifest" in files and "path" in data:  # the files of a table lie beside it by default
+        files.setdefault("path", str(Path(files["manifest"]).parent))
+    return files
+
+
+def _split_data(scenario: Scenario, site: Site, name: str) -> Federation:
+    data = scenario.data
+    catalogue = list_site_samples(data.source, scenario.seed)
+    scenario.task.check_data(catalogue)
+    # One record for all twins and federations: a model may live on as another's first weights.
+    file = site.folder / "split.json"
+    try:
+        earlier = json.loads(file.read_text(encoding="ascii")) if file.exists() else {}
+    except (OSError, ValueError):
+        problem, fix = "the record of trained patients cannot be read", "restore it from a backup"
+        raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(file), fix=fix) from None
+    shard, record = split_site(catalogue, site.keys.exchange, data.test, data.validation, earlier)
+    if len(shard.train) > (most := site.config.twins[name].max_samples):
+        problem = f"has {len(shard.train):,} training images, and its card allows {most:,}"
+        fix = "raise max_samples in site.yaml, and send the organiser a new card (p2pftl site card)"
+        raise UsageError(codes.INVALID_SITE, problem, fix=fix)
+    if record != earlier:
+        with translate_disk_errors("the split"):
+            write_atomically(file, json.dumps(record), mode=0o600, durable=True)
+    return build_site_federation(scenario, catalogue, {name: replace(shard, own_test=())})

@@ -1,0 +1,369 @@
+"""Run the node of one site in a federation, until all members are done."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import psutil
+
+from p2pftl import codes, events
+from p2pftl.atomic_write import write_atomically
+from p2pftl.errors import P2pftlError
+from p2pftl.live.admission import Admission
+from p2pftl.live.live_run import Hosts, LiveResults, open_hosts
+from p2pftl.live.live_scenario import make_live_factory
+from p2pftl.live.membership.records import format_fingerprint
+from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
+from p2pftl.live.node.driver import Occupant, RunClock
+from p2pftl.live.node.host import HostDied
+from p2pftl.live.node.mirror import Mirror
+from p2pftl.live.node.node import TICK_SECONDS, Node
+from p2pftl.live.node.tally import Tally
+from p2pftl.live.node.view import VIEW_FILE, NetworkView, SiteView, serve_metrics
+from p2pftl.live.organiser import get_today
+from p2pftl.live.preflight import check_disk, check_privacy_limit, plan_epsilon
+from p2pftl.live.privacy_account import PrivacyAccount
+from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
+from p2pftl.protocol.messaging import find_round_partners
+from p2pftl.protocol.security.key_files import KeyFolder
+from p2pftl.report.terminal.console_log import RunDisplay
+from p2pftl.report.terminal.live import choose_display
+from p2pftl.results.record import EVENTS_FILE
+from p2pftl.runner.event_sinks import OpenedSink, check_sinks
+from p2pftl.runner.run import finish_run, repeat_status, write_results
+from p2pftl.runner.run_folder import SINKS_FOLDER, RunFolder
+from p2pftl.runner.run_pass import PassOutcome, create_planned_event
+from p2pftl.runner.signals import InterruptHandler, block_signals
+from p2pftl.strategies.partners import AllNeighbours
+from p2pftl.terminal_text import print_text
+from p2pftl.world.topology import CLOUD
+
+FINISHED_FILE = "finished"  # no member needs this node any more
+SAVE_SECONDS = 1.0
+
+
+def run_site(
+    admission: Admission, executor: str, *, quiet: bool = False, time_limit: float | None = None
+) -> int:
+    """Run or continue a site's part of a federation, and write its models and report.
+
+    Args:
+        executor: "ray" for the twins as actors on a private cluster, "local" for this process
+        time_limit: seconds after which the node ends; None for no limit
+
+    Returns:
+        The exit code: 0 done, 3 degraded, 128 + signal if interrupted, 124 at the time limit.
+
+    Raises:
+        P2pftlError: for everything that the operator can correct
+    """
+    site, folder = admission.site, admission.folder
+    if (folder / FINISHED_FILE).exists():
+        print_text(f"this federation is over; its results are in {folder}")
+        return repeat_status(folder) if site.config.seats else 0
+    check_sinks(site.config.sinks)
+    lock, view = RunFolder(folder, "", force=False, resume=True), choose_display(quiet)
+    with closing(lock), InterruptHandler(time_limit) as interrupts:
+        with ExitStack() as stack:
+            with block_signals():
+                stack.enter_context(view)
+            try:
+                plan, hosts = _prepare(admission, executor, view, interrupts, stack)
+            except KeyboardInterrupt:
+                return interrupts.exit_code
+            lock.remove_derived_files()
+            run = _SiteRun(admission, plan, hosts, view, executor)
+            if (port := site.config.metrics_port) is not None:
+                with block_signals():
+                    run.links["metrics"] = stack.enter_context(
+                        serve_metrics(port, lambda: run.network)
+                    )
+            outcome = run.run(interrupts)
+        return (
+            run.finish(outcome)
+            if outcome.ran_to_end
+            else interrupts.exit_code or run.finish(outcome)
+        )
+
+
+def _prepare(
+    admission: Admission,
+    executor: str,
+    view: RunDisplay,
+    interrupts: InterruptHandler,
+    stack: ExitStack,
+) -> tuple[SitePlan | None, Hosts]:
+    site, file = admission.site, admission.file
+    with interrupts.allow_interrupts():
+        check_disk(admission)
+        if not site.config.seats:
+            return None, Hosts({})
+        view.show_status("reading this site's data")
+        federations = read_site_data(file, site, admission.folder)
+    hosts = stack.enter_context(open_hosts(site.config.seats, executor, view, interrupts))
+    with interrupts.allow_interrupts():
+        view.show_status("importing torch")
+        plan = plan_site(file, federations, hosts.make_torch_runner(federations[""].scenario.files))
+        check_privacy_limit(admission, plan)
+    return plan, hosts
+
+
+class _SiteRun:
+    """A node with everything that its operator sees.
+
+    Attributes:
+        plan: None for a relay
+        network: the newest view, which the metrics are made from in another thread
+    """
+
+    def __init__(
+        self,
+        admission: Admission,
+        plan: SitePlan | None,
+        hosts: Hosts,
+        view: RunDisplay,
+        executor: str,
+    ) -> None:
+        self.admission, self.plan, self.hosts, self.view = admission, plan, hosts, view
+        self.executor, self.folder, site = executor, admission.folder, admission.site
+        self.links = {"dashboard": hosts.dashboard} if hosts.dashboard else {}
+        self.network: NetworkView | None = None
+        file = self.folder / EVENTS_FILE
+        # Only differences of this site's own time of day count, so a wrong clock does no harm.
+        downtime = max(0.0, time.time() - file.stat().st_mtime) if file.exists() else 0.0
+        planned = self._make_planned_event()
+        sinks = [OpenedSink(sink, self.folder / SINKS_FOLDER) for sink in site.config.sinks]
+        self.results = LiveResults(
+            self.folder, plan.whole if plan else None, planned, [view, *sinks]
+        )
+        journal, last = self.results.journal, self.results.summary.last_state.now
+        self.node = Node(
+            site,
+            admission.file.terms.outline,
+            admission.members,
+            self.folder,
+            {name: self._make_occupant(name, journal.earlier) for name in site.config.seats},
+            RunClock(last + downtime if last else 0.0),
+            journal,
+        )
+        self._mirror = Mirror(self.node, planned, journal.earlier)
+        self._sent_statuses = AppendLog(self.folder / SENT_FOLDER / "statuses.jsonl")
+        self._last_status: object = None
+        self._saved_models: set[str] = set()
+        self._saved_at, self._has_report, self._is_over = -math.inf, False, False
+
+    def run(self, interrupts: InterruptHandler) -> PassOutcome:
+        """Run the node until nobody needs it, the federation ends, or a signal comes."""
+
+        async def watch(node: Node) -> None:
+            while not interrupts.stop_requested:
+                await self._tick()
+                if self._is_over:
+                    break
+                await node.station.news.wait(TICK_SECONDS)
+            self._save_state()
+
+        error = None
+        self._record_privacy(is_running=True)
+        try:
+            asyncio.run(self.node.run(watch))
+        except Exception as failure:
+            error = failure
+        with suppress(P2pftlError):  # the whole budget stays on record
+            self._record_privacy(is_running=False)
+        outcome = self._judge(error)
+        self.results.close(outcome)
+        return outcome
+
+    def finish(self, outcome: PassOutcome) -> int:
+        """Write the report, print the result, and return the exit code."""
+        code, wall = 0, self.results.journal.wall_seconds
+        if outcome.error and not (self.plan and self.node.started.is_set()):
+            raise outcome.error
+        if self.plan:
+            code = finish_run(self.folder, outcome, None, self.executor, wall, "")
+        if self._saved_models and self.plan and self.plan.whole.scenario.models != "none":
+            print_text(f"models {self.folder / 'models'}")
+        if self._is_over:
+            (self.folder / FINISHED_FILE).touch()
+        return code
+
+    async def _tick(self) -> None:
+        node = self.node
+        self._mirror.update()
+        await self._save_results()
+        unfinished = node.presence.list_unfinished()
+        if self._has_report and not unfinished and not node.board.leaving:
+            node.board.leaving = True
+            node.courier.urgent.notify()
+        self._is_over = get_today() > self.admission.file.terms.ends or self._may_leave(unfinished)
+        if waiting := self._explain_waiting():
+            self.view.show_status(waiting)
+        if time.monotonic() - self._saved_at >= SAVE_SECONDS:
+            self._save_state()
+
+    def _may_leave(self, unfinished: Sequence[str]) -> bool:
+        """Return whether no member can need this node any more."""
+        node, board = self.node, self.node.board
+        if not self._has_report:
+            return False
+        if not node.site.config.url and not node.site.config.cloud:
+            # It keeps no inbox, and those who do pass on its last status and messages.
+            owners = filter(None, map(node.members.find_owner, unfinished))
+            is_heard = "" in node.courier.problems.values() or not unfinished
+            return is_heard and not any(board.is_present(card.site) for card in owners)
+        statuses = filter(None, map(board.get_status, filter(board.is_present, node.members.cards)))
+        return not unfinished and all(status.leaving for status in statuses)
+
+    async def _save_results(self) -> None:
+        """Write each twin's models as soon as it is done, and a report when all of them are."""
+        try:
+            for name, plan in self.plan.twins.items() if self.plan else ():
+                if name not in self._saved_models and self.node.drivers[name].state == "done":
+                    await self.results.save_models(name, self.hosts.by_name[name], plan)
+                    self._saved_models.add(name)
+            if self._has_report or self._saved_models != self.node.site.config.twins.keys():
+                return
+            if self._saved_models and self.node.presence.list_unfinished():
+                wall = self.results.journal.wall_seconds
+                write_results(self.folder, self._judge(None), None, self.executor, wall)
+            self._has_report = True
+        except HostDied:  # its driver revives it
+            return
+        except P2pftlError as error:
+            if error.code != codes.DISK_FULL:
+                raise
+            self.view.show_status(f"waiting: {error}")
+
+    def _explain_waiting(self) -> str:
+        node = self.node
+        if not node.started.is_set() and (awaited := node.presence.list_awaited()):
+            return f"waiting for {', '.join(map(self._explain_twin, awaited))}"
+        if self._saved_models and self._has_report and (twins := node.presence.list_unfinished()):
+            return f"done here, and serving until {', '.join(twins)} finished; Ctrl-C loses nothing"
+        return ""
+
+    def _explain_twin(self, name: str) -> str:
+        card = self.node.members.find_owner(name)
+        assert card is not None
+        is_present = self.node.board.is_present(card.site)
+        return f"{name} ({'starting' if is_present else self._mirror.explain_absence(card.site)})"
+
+    def _save_state(self) -> None:
+        """Reread the consent, and write the view of the network; a full disk only delays it."""
+        node, self._saved_at = self.node, time.monotonic()
+        self.network = self._view_network()
+        twins = self.network.model_dump(mode="json")["sites"][node.site.config.name]["twins"]
+        if twins != self._last_status:
+            self._last_status = twins
+            self._sent_statuses.append_json(twins=twins)
+        try:
+            self.admission.consent.refresh(node.members)
+        except P2pftlError as error:
+            if error.code != codes.DISK_FULL:
+                raise
+        with suppress(OSError):
+            self._sent_statuses.flush()
+            node.save_statuses()
+            write_atomically(self.folder / VIEW_FILE, self.network.model_dump_json())
+
+    def _view_network(self) -> NetworkView:
+        node, sites, process = self.node, {}, psutil.Process()
+        for name in {node.site.config.name: None, **node.members.cards}:
+            status, is_present = node.board.get_status(name), node.board.is_present(name)
+            problem = node.courier.problems.get(name, "")
+            age = node.board.measure_age(name)
+            sites[name] = SiteView(
+                present=is_present,
+                age=None if age is None or age >= 1e9 else round(age, 1),
+                problem=problem if is_present else self._mirror.explain_absence(name),
+                twins=status.twins if status else {},
+            )
+        return NetworkView(
+            taken_at=datetime.now(UTC),
+            process=(process.pid, process.create_time()),
+            waiting=self._explain_waiting(),
+            sites=sites,
+            pending=tuple(node.members.pending),
+            links=self.links,
+        )
+
+    def _judge(self, error: Exception | None) -> PassOutcome:
+        reasons, unfinished = list(self._find_rare_members()), self.node.presence.list_unfinished()
+        if unfinished and get_today() > (ends := self.admission.file.terms.ends):
+            reasons.append(
+                f"the federation ended on {ends}, before {', '.join(unfinished)} finished"
+            )
+        outcome = self.results.judge(self._has_report or self._is_over, reasons, error)
+        if unfinished and outcome.ran_to_end:
+            outcome.notes.append(f"{', '.join(unfinished)} had not finished when this was written")
+        return outcome
+
+    def _find_rare_members(self) -> Iterator[str]:
+        """Name the twins that took part in under half of their rounds, once this site is done."""
+        if not (self.plan and self._saved_models == self.plan.twins.keys()):
+            return
+        plan, board = self.plan.whole, self.node.board
+        statuses = {name: board.get_twin(name) for name in self.node.members.seats}
+        heard = sum(
+            (Counter(status.heard) for status in statuses.values() if status), Counter[str]()
+        )
+        settings, cloud = plan.settings, plan.settings.cloud
+        for name in sorted(statuses.keys() - {CLOUD}):
+            rounds = sum(
+                bool({*find_round_partners(plan.topology, settings, name, round)[0]} & {*statuses})
+                or (CLOUD in statuses and cloud is not None and (round + 1) % cloud.every == 0)
+                for round in range(settings.rounds - settings.fine_tune)
+            )
+            most = max((s.heard.get(name, 0) for s in statuses.values() if s), default=0)
+            is_fixed = plan.topology.static and isinstance(settings.partners, AllNeighbours)
+            if 2 * (count := most if is_fixed else heard[name]) < rounds:
+                yield f"{name} took part in only {count} of {rounds} rounds"
+
+    def _record_privacy(self, *, is_running: bool) -> None:
+        site, fingerprint = self.admission.site, self.admission.file.terms.fingerprint
+        for name, plan in self.plan.twins.items() if self.plan else ():
+            epsilon = plan_epsilon(plan, name)
+            driver = self.node.drivers.get(name)
+            if not is_running and driver and driver.state == "done" and plan.scenario.privacy:
+                epsilon = driver.describe().epsilon
+            elif not is_running and not any(self.folder.glob(f"state/{name}.incarnation")):
+                epsilon = 0.0
+            PrivacyAccount(site, name, fingerprint).record(epsilon)
+
+    def _make_planned_event(self) -> events.RunPlanned:
+        terms, config = self.admission.file.terms, self.admission.site.config
+        if self.plan:
+            planned = create_planned_event(self.plan.whole)
+        else:
+            twins: dict[str, object] = {
+                name: {} for name in terms.outline.receivers if name != CLOUD
+            }
+            planned = events.RunPlanned(
+                t=0.0, name=terms.name, seed=0, rounds=terms.outline.rounds, classes=(),
+                synthetic=False, facts={"twins": twins},
+            )  # fmt: skip
+        live = {
+            "site": config.name,
+            "twins": list(config.twins),
+            "fingerprint": format_fingerprint(terms.fingerprint),
+        }
+        return replace(planned, facts={**planned.facts, "live": live})
+
+    def _make_occupant(self, name: str, earlier: Sequence[events.Event]) -> Occupant:
+        assert self.plan is not None
+        site, plan = self.admission.site, self.plan.twins.get(name, self.plan.dataless)
+        keys = KeyFolder(self.admission.members.make_key_ring(), folder=site.keys_folder)
+        tally = Tally(tuple(plan.settings.metrics.keys) if site.config.limits.share_scores else ())
+        for event in earlier:
+            if event.twin == name:
+                tally(event)
+        factory = make_live_factory(plan, keys, self.admission.file.terms.outline)
+        return Occupant(self.hosts.by_name[name], factory, tally)
