@@ -36,6 +36,7 @@ from p2pftl.live.network.station import (
 from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
 
 MAX_CONNECTIONS_PER_SITE = 32
+PATROL_SECONDS = 0.2
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 # aiohttp would print a traceback for each malformed request, over the live view.
 _SILENT = logging.getLogger(__name__)
@@ -50,13 +51,19 @@ class Gateway:
         own = station.members.cards[station.site].certificate
         self._tls = make_tls_context(station.identity, own, is_server=True)
         self._swapping: set[str] = set()
+        self._patrol: asyncio.TimerHandle | None = None
         app = web.Application(middlewares=[self._admit])
-        app.router.add_put("/messages/{id}", self._put_piece)
-        app.router.add_get("/messages", self._list_messages, allow_head=False)
-        app.router.add_get("/messages/{id}", self._get_message, allow_head=False)
-        app.router.add_delete("/messages/{id}", self._delete_message)
-        app.router.add_post("/status", self._swap_statuses)
-        app.router.add_post("/probe", self._probe)
+        for method, path, handler in (
+            ("PUT", "/messages/{id}", self._put_piece),
+            ("GET", "/messages", self._list_messages),
+            ("GET", "/messages/{id}", self._get_message),
+            ("DELETE", "/messages/{id}", self._delete_message),
+            ("POST", "/status", self._swap_statuses),
+            ("POST", "/probe", self._probe),
+            ("*", "/{other:.*}", _refuse),
+        ):
+            # aiohttp's own handler of Expect runs before `_admit`, and fails on bytes above 127.
+            app.router.add_route(method, path, handler, expect_handler=_refuse)
         self._runner = web.AppRunner(
             app,
             access_log=None,
@@ -86,9 +93,12 @@ class Gateway:
                 "free the port, or set listen: HOST:PORT in site.yaml; below 1024 needs privileges"
             )
             raise UsageError(codes.PORT_UNAVAILABLE, problem, fix=fix) from None
+        self._limit_connections()
 
     async def stop(self) -> None:
         """Close the port and all connections."""
+        if self._patrol:
+            self._patrol.cancel()
         connections = self._runner.server.connections if self._runner.server else []
         transports = [connection.transport for connection in connections]
         await self._runner.cleanup()
@@ -100,8 +110,11 @@ class Gateway:
         cards = self.station.members.cards.values()
         self._tls.load_verify_locations(cadata=b"".join(card.certificate for card in cards))
 
-    def limit_connections(self) -> None:
-        """Close the oldest connections of each site that has too many."""
+    def _limit_connections(self) -> None:
+        """Close the oldest connections of each site that has too many, now and periodically."""
+        self._patrol = asyncio.get_running_loop().call_later(
+            PATROL_SECONDS, self._limit_connections
+        )
         by_site: dict[str, list[asyncio.Transport]] = defaultdict(list)
         for connection in self._runner.server.connections if self._runner.server else ():
             if connection.transport:
@@ -124,7 +137,6 @@ class Gateway:
     @web.middleware
     async def _admit(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
         self._get_caller(request)
-        self.limit_connections()
         if request.headers.get(FEDERATION_HEADER) != self.station.federation:
             raise web.HTTPConflict(headers={FEDERATION_HEADER: self.station.federation})
         try:
@@ -228,6 +240,10 @@ class Gateway:
     async def _probe(self, request: web.Request) -> web.Response:
         sizes = [len(piece) async for piece in self._read_body(request, MAX_PIECE_BYTES)]
         return web.Response(text=str(sum(sizes)))
+
+
+async def _refuse(request: web.Request) -> web.StreamResponse:
+    raise web.HTTPNotFound
 
 
 def _parse_id(request: web.Request) -> MessageId:
