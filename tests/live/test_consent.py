@@ -1,0 +1,293 @@
+"""Nothing of a federation runs at a site before its file, its limits and consent were checked."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+import stat
+import zipfile
+from collections.abc import Callable
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from typer.testing import Result
+
+from p2pftl import codes
+from p2pftl.live import admission
+from p2pftl.live.membership.cards import MemberList
+from p2pftl.live.membership.federation_file import read_federation, write_federation
+from p2pftl.live.membership.records import Signed, format_fingerprint
+from p2pftl.live.membership.site import open_site
+from tests.live.nodes import SCENARIO, federate, init_sites, p2pftl, read_error, read_fingerprint
+
+CODE = """\
+import os, pathlib
+from dataclasses import dataclass
+from p2pftl.strategies.mixing import Uniform
+pathlib.Path(os.environ["RAN"]).touch()
+@dataclass(frozen=True)
+class Mine(Uniform):
+    pass
+"""
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("sites")
+    init_sites(folder)
+    assert federate(folder).exit_code == 0
+    return folder
+
+
+@pytest.fixture
+def desk(template: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Three sites and their federation; the data stay in the template."""
+    monkeypatch.setenv("RAN", str(tmp_path / "ran"))
+    return shutil.copytree(template, tmp_path / "desk")
+
+
+def get_fingerprint(desk: Path) -> str:
+    return format_fingerprint(read_federation(desk / "lung.federation").terms.fingerprint)
+
+
+def check(desk: Path, fingerprint: str = "", site: str = "north") -> Result:
+    accept = fingerprint or get_fingerprint(desk)
+    return p2pftl(
+        desk, "site", "check", "lung.federation", f"--site={site}/site", "--accept", accept
+    )
+
+
+def set_limits(desk: Path, **limits: Any) -> None:
+    file = desk / "north/site/site.yaml"
+    settings = yaml.safe_load(file.read_text())
+    file.write_text(yaml.safe_dump(settings | {"limits": limits}))
+
+
+def alter(desk: Path, entry: str, change: Callable[[bytes], bytes]) -> None:
+    """Change one entry of the federation file, as somebody without the organiser's key can."""
+    with zipfile.ZipFile(desk / "lung.federation") as archive:
+        entries = {name: archive.read(name) for name in archive.namelist()}
+    entries[entry] = change(entries.get(entry, b""))
+    with zipfile.ZipFile(desk / "lung.federation", "w") as archive:
+        for name, content in entries.items():
+            archive.writestr(name, content)
+
+
+def sign_again(desk: Path, changes: dict[str, Any], code: str = "") -> None:
+    """Change the scenario as a dishonest organiser can, without loading it."""
+    file = read_federation(desk / "lung.federation")
+    files = {"scenario.yaml": yaml.safe_dump(file.scenario.value | changes).encode()}
+    files |= {"code/mine.py": code.encode()} if code else {}
+    hashes = {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
+    terms = file.terms.model_copy(update={"files": hashes})
+    key = open_site(desk / "north/site").keys.signing
+    members = Signed.sign(
+        MemberList.model_validate_json(file.members.content), key, terms.fingerprint
+    )
+    write_federation(file.path, terms, files, members)
+
+
+def test_no_private_key_is_in_a_card_or_the_federation_file(desk: Path) -> None:
+    site = open_site(desk / "north/site")
+    public = (desk / "north/north.card").read_bytes() + (desk / "lung.federation").read_bytes()
+    secrets = [*site.folder.rglob("*.key"), site.identity_file]
+    assert not any(file.read_bytes().splitlines()[1] in public for file in secrets)
+    assert str(desk.parent.parent).encode() not in public  # nor a path of the organiser
+    assert {stat.S_IMODE(file.stat().st_mode) for file in secrets} == {0o600}
+    assert stat.S_IMODE(site.folder.stat().st_mode) == 0o700
+
+
+def test_consent_needs_the_fingerprint_once_and_does_not_show_it(desk: Path) -> None:
+    fingerprint, command = (
+        get_fingerprint(desk),
+        ("site", "service", "lung.federation", "--site=west/site"),
+    )
+    asked = p2pftl(desk, *command)
+    assert read_error(asked).startswith(codes.NO_CONSENT)
+    assert fingerprint not in asked.output
+    assert all(word in asked.output for word in ("north", "south", "ct-01, ct-02", "no scores"))
+    assert read_error(p2pftl(desk, *command, "--accept", "0" * 32)).startswith(codes.NO_CONSENT)
+    assert not (desk / "west/site/consents").exists()
+    assert p2pftl(desk, *command, "--accept", fingerprint.upper().replace("-", " ")).exit_code == 0
+    unit = p2pftl(desk, *command).stdout
+    assert f"run {desk}/lung.federation --site {desk}/west/site\n" in unit
+    assert "ProtectSystem=strict" in unit
+
+
+def test_a_check_passes_at_a_site_that_needs_no_other(desk: Path) -> None:
+    result = check(desk)
+    assert result.exit_code == 0, result.output
+    assert read_error(check(desk, site="south")).startswith(codes.SITE_CHECK_FAILED)
+
+
+@pytest.mark.parametrize(
+    ("entry", "change"),
+    [
+        ("scenario.yaml", lambda text: text.replace(b"- healthy\n  - ill", b"- ill\n  - healthy")),
+        ("terms.json", lambda text: text.replace(b'"rounds": 2', b'"rounds": 3')),
+        ("terms.json", lambda text: text[:-9]),
+        ("members.json", lambda text: text.replace(b"127.0.0.1", b"127.0.0.2")),
+        ("code/extra.py", lambda text: CODE.encode()),
+        ("../outside", lambda text: b"x"),
+    ],
+    ids=["swapped classes", "terms", "truncated", "members", "added code", "path"],
+)
+def test_an_altered_file_is_refused(
+    desk: Path, entry: str, change: Callable[[bytes], bytes]
+) -> None:
+    fingerprint = get_fingerprint(desk)
+    alter(desk, entry, change)
+    assert read_error(check(desk, fingerprint)).startswith(codes.INVALID_FEDERATION)
+
+
+@pytest.mark.slow
+def test_no_damage_to_the_file_gives_a_traceback(desk: Path) -> None:
+    content, fingerprint = (desk / "lung.federation").read_bytes(), get_fingerprint(desk)
+    for at in [*range(0, 60, 3), *range(len(content) - 200, len(content), 3)]:
+        (desk / "lung.federation").write_bytes(content[:at] + b"\xff" + content[at + 1 :])
+        result = p2pftl(
+            desk, "site", "service", "lung.federation", "--site=west/site", "--accept", fingerprint
+        )
+        assert result.exit_code in (0, 2), result.output
+
+
+def test_code_runs_only_after_approval_and_consent(desk: Path) -> None:
+    code, ran = f"{CODE}# {desk}\n", desk.parent / "ran"
+    sign_again(desk, {"mixing": {"use": "mine:Mine"}}, code)
+    assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
+    set_limits(desk, code=[hashlib.sha256(code.encode()).hexdigest()])
+    assert read_error(check(desk, "0" * 32)).startswith(codes.NO_CONSENT)
+    assert not ran.exists()
+    assert check(desk).exit_code == 0
+    assert ran.exists()
+
+
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        ({"model": {"use": "subprocess.os:system"}}, codes.SITE_LIMIT),
+        ({"model": "torchvision.models:resnet18"}, codes.SITE_LIMIT),
+        ({"model": {"backbone": "resnet18", "weights": "IMAGENET1K_V1"}}, codes.INVALID_FEDERATION),
+        ({"model": {"weights": "../../keys/x.safetensors"}}, codes.INVALID_FEDERATION),
+        ({"topology": {"use": "file", "path": "/etc/passwd"}}, codes.INVALID_FEDERATION),
+        ({"data": SCENARIO["data"] | {"manifest": "/other/table.csv"}}, codes.INVALID_FEDERATION),
+        ({"sinks": [{"use": "wandb"}]}, codes.INVALID_FEDERATION),
+        ({"variants": {"a": {"rounds": 1}}}, codes.INVALID_FEDERATION),
+        ({"data": 7}, codes.INVALID_FEDERATION),
+        ({"rounds": 99}, codes.INVALID_FEDERATION),  # not what the operator was shown
+        ({"topology": {"use": "line", "twins": 3}}, codes.INVALID_FEDERATION),
+        ({"model": {"backbone": "squeezenet1_1"}}, codes.INVALID_FEDERATION),
+    ],
+)
+def test_an_organiser_cannot_slip_anything_in(
+    desk: Path, changes: dict[str, Any], code: str
+) -> None:
+    sign_again(desk, changes)
+    assert read_error(check(desk)).startswith(code)
+
+
+@pytest.mark.parametrize(
+    ("limits", "privacy"),
+    [
+        ({"require_secure_aggregation": True}, None),
+        ({"max_epsilon": 4}, None),
+        ({"max_epsilon": 4}, {"epsilon": 8}),
+        ({"max_epsilon": 4}, {"noise": 1}),
+        ({"max_epsilon": 4}, {"epsilon": 2, "delta": 0.01}),
+        ({"max_epsilon": 4}, {"epsilon": 2, "unit": "image"}),
+    ],
+)
+def test_no_federation_lifts_a_limit(desk: Path, limits: dict[str, Any], privacy: Any) -> None:
+    sign_again(desk, {"privacy": privacy and {"delta": 1e-5, "unit": "patient"} | privacy})
+    set_limits(desk, **limits)
+    assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
+
+
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        ({"data": {"use": "images"}}, codes.CONFLICTING_SETTINGS),
+        ({"data": {"use": "synthetic_ct"}}, codes.CONFLICTING_SETTINGS),
+        ({"stop": {"metric": "accuracy", "patience": 2}}, codes.NOT_FOR_LIVE_MODE),
+        ({"method": "pooled"}, codes.NOT_FOR_LIVE_MODE),
+        ({"aggregator": "push_sum"}, codes.NOT_FOR_LIVE_MODE),
+        ({"pace": {"use": "synchronous", "catch_up": False}}, codes.NOT_FOR_LIVE_MODE),
+        ({"pace": "asynchronous"}, codes.NOT_FOR_LIVE_MODE),
+        ({"topology": {"use": "complete", "twins": 2}}, codes.INVALID_FEDERATION),
+    ],
+)
+def test_federate_refuses_what_cannot_run_live(
+    desk: Path, changes: dict[str, Any], code: str
+) -> None:
+    assert read_error(federate(desk, **changes)).startswith(code)
+
+
+def test_federate_refuses_cards_that_do_not_fit(desk: Path) -> None:
+    for sites in ("south west", "north south south"):
+        assert read_error(federate(desk, sites=sites)).startswith(codes.INVALID_FEDERATION)
+    card = json.loads((desk / "west/west.card").read_text())
+    (desk / "west/west.card").write_text(json.dumps(card | {"certificate": card["key"]}))
+    assert read_error(federate(desk)).startswith(codes.INVALID_FEDERATION)
+
+
+def test_a_new_member_needs_each_operators_confirmation(desk: Path) -> None:
+    fingerprint = read_fingerprint(federate(desk, sites="north south"))
+    join = ("site", "service", "lung.federation", "--accept", fingerprint)
+    assert p2pftl(desk, *join, "--site=south/site").exit_code == 0
+    assert read_error(p2pftl(desk, *join, "--site=west/site")).startswith(codes.NOT_A_MEMBER)
+    add = ("federate", "--update=lung.federation", "--add=west/west.card")
+    assert read_error(p2pftl(desk, *add, "--site=south/site")).startswith(codes.NOT_A_MEMBER)
+    assert p2pftl(desk, *add, "--site=north/site").exit_code == 0
+
+    def list_members() -> list[str]:
+        site = open_site(desk / "south/site")
+        return [*admission.admit(site, desk / "lung.federation", lambda rows: "").members.cards]
+
+    assert list_members() == ["north", "south"]
+    confirm = ("site", "confirm", "west", "--site=south/site", "--accept")
+    assert read_error(p2pftl(desk, *confirm, fingerprint)).startswith(codes.NO_CONSENT)
+    card = read_fingerprint(p2pftl(desk / "west", "site", "card"), "card")
+    assert p2pftl(desk, *confirm, card).exit_code == 0
+    assert list_members() == ["north", "south", "west"]
+    remove = ("federate", "--update=lung.federation", "--remove=south", "--site=north/site")
+    assert p2pftl(desk, *remove).exit_code == 0
+    assert read_error(p2pftl(desk, *join, "--site=south/site")).startswith(codes.NOT_A_MEMBER)
+
+
+def test_an_ended_federation_and_another_version_are_refused(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fingerprint = get_fingerprint(desk)
+    monkeypatch.setattr(admission, "get_today", lambda: date(9999, 1, 1))
+    assert read_error(check(desk)).startswith(codes.FEDERATION_ENDED)
+    monkeypatch.setattr("p2pftl.live.membership.federation_file.RELEASE", "99.0")
+    assert read_error(check(desk, fingerprint)).startswith(codes.OTHER_FEDERATION)
+
+
+@pytest.mark.parametrize(
+    ("options", "code"),
+    [
+        ("x --twin a=ct", codes.INVALID_SITE),
+        ("x --twin a=ct --url http://x", codes.INVALID_SITE),
+        ("x --twin a=ct --url https://x:99999", codes.INVALID_SITE),
+        ("x --twin a=ct --via x", codes.INVALID_SITE),
+        ("x --twin a=ct --via y --proxy proxy", codes.INVALID_SITE),
+        ("../x --twin a=ct --via y", codes.INVALID_SITE),
+        ("x --twin ../a=ct --via y", codes.INVALID_SITE),
+        ("x --via y", codes.INVALID_SITE),
+        ("x --twin a --via y", codes.INVALID_OPTIONS),
+        ("x --twin a=nowhere --via y", codes.DATA_NOT_FOUND),
+        ("x --twin a=ct --via y --site site", codes.OUTPUT_EXISTS),
+    ],
+)
+def test_site_init_refuses_bad_input_and_leaves_nothing(
+    desk: Path, options: str, code: str
+) -> None:
+    before = {*desk.rglob("*")}
+    result = p2pftl(desk / "north", "site", "init", "--site=new", *options.split())
+    assert read_error(result).startswith(code)
+    assert {*desk.rglob("*")} == before

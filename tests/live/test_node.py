@@ -1,0 +1,155 @@
+"""Nodes give the simulator's models bit for bit, whatever their clocks and training times."""
+
+from __future__ import annotations
+
+import errno
+import json
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl import events
+from p2pftl.live.node import host
+from p2pftl.live.node.host import HostDied
+from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.protocol.settings import CloudSettings
+from p2pftl.protocol.transport.messages import DISHONEST_CODES
+from p2pftl.strategies.codecs import TopK
+from p2pftl.strategies.pace import Asynchronous, Synchronous
+from p2pftl.world.links import Link
+from p2pftl.world.topologies import Complete
+from tests.live.nodes import LiveToy, Sites, wait_until
+from tests.toys import Large, Pull, Together, Toy, play, toy
+
+CLOCKS = {"ct-01": 86_400.0, "ct-02": 90_000.0, "ct-03": 0.0}  # 0, +1 h and -24 h
+KINDS: dict[str, dict[str, Any]] = {
+    "plain": {"task": Large},
+    "cloud": {"cloud": CloudSettings(every=2, wait=30.0, deadline=20.0)},
+    "secure": {"secure_aggregation": SecureAggregation(k=2)},
+    "top_k": {"task": Together, "codec": TopK()},
+}
+
+
+@dataclass(frozen=True)
+class Slow(Pull):
+    """Trains for longer than a deadline of one second."""
+
+    def train_locally(self, *arguments: Any) -> Any:
+        time.sleep(1.2)
+        return super().train_locally(*arguments)
+
+
+@dataclass(frozen=True)
+class Unequal(Pull):
+    def train_locally(self, *arguments: Any) -> Any:
+        time.sleep(0.1 * (int(self.name[-1]) - 1))
+        return super().train_locally(*arguments)
+
+
+def make_toy(**options: Any) -> Toy:
+    # The latency only sets how long a roll call may take; no machine is so busy.
+    defaults = {"rounds": 6, "rate": 0.2, "link": Link(latency=2.0)}
+    return toy(Complete(twins=3).build(1), **(defaults | options))
+
+
+def simulate(run: Toy, folder: Path) -> dict[str, str]:
+    return {
+        event.twin: event.model for event in play(run, folder / "simulated").of(events.TwinDone)
+    }
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_nodes_with_wrong_clocks_give_the_models_of_the_simulator(
+    kind: str, tmp_path: Path
+) -> None:
+    run = make_toy(**KINDS[kind])
+    live = LiveToy(run, Sites.create(tmp_path, run.names), CLOCKS)
+    assert live.play() == simulate(run, tmp_path)
+    assert not live.of(events.MessageRefused)
+    assert len(live.of(events.SecureSumCompleted)) == 18 * (kind == "secure")
+    assert len(live.of(events.CloudMerged)) == 3 * (kind == "cloud")
+
+
+def test_sites_that_only_dial_out_learn_through_a_relay(tmp_path: Path) -> None:
+    run = make_toy(task=Large, pace=Synchronous(deadline=4.0))
+    sites = Sites.create(tmp_path, run.names, via={"ct-02": "ct-01", "ct-03": "ct-01"})
+    live = LiveToy(run, sites)
+    assert live.play() == simulate(make_toy(task=Large), tmp_path)
+    record = (tmp_path / "ct-02/sent/messages-ct-02.jsonl").read_text().splitlines()
+    sent = {(line["receiver"], line["round"]) for line in map(json.loads, record)}
+    assert sent == {(name, round) for name in ("ct-01", "ct-03") for round in range(1, 7)}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"task": Slow, "rounds": 2, "pace": Synchronous(deadline=1.0)},
+        {"task": Unequal, "rounds": 3, "secure_aggregation": SecureAggregation(k=2)},
+    ],
+    ids=["longer than the deadline", "unequal with secure aggregation"],
+)
+def test_training_times_change_nothing(options: dict[str, Any], tmp_path: Path) -> None:
+    run = make_toy(**options)
+    live = LiveToy(run, Sites.create(tmp_path, run.names), CLOCKS)
+    assert live.play() == simulate(
+        make_toy(**options | {"task": Pull, "pace": Synchronous()}), tmp_path
+    )
+    assert not live.of(events.MessageRefused)
+
+
+def test_the_asynchronous_pace_keeps_the_least_round_time(tmp_path: Path) -> None:
+    run = make_toy(rounds=4, pace=Asynchronous(), round_seconds=0.2)
+    live = LiveToy(run, Sites.create(tmp_path, run.names))
+    live.play()
+    starts = [event.t for event in live.of(events.TrainingStarted) if event.twin == "ct-01"]
+    assert starts[-1] - starts[0] >= 0.6
+    assert {event.twin for event in live.of(events.Merged) if event.weights} == set(run.names)
+
+
+def test_a_twin_whose_process_dies_continues_after_its_last_round(tmp_path: Path) -> None:
+    run = make_toy(rounds=8, round_seconds=0.1, pace=Synchronous(deadline=2.0))
+    live = LiveToy(run, Sites.create(tmp_path, run.names))
+
+    async def kill() -> None:
+        await wait_until(
+            lambda: any(e.round == 2 for e in live.of(events.RoundDone) if e.twin == "ct-02")
+        )
+        victim: Any = live.nodes["ct-02"].drivers["ct-02"].host
+
+        async def die(*arguments: Any) -> None:
+            del victim.call
+            raise HostDied
+
+        victim.call = die
+
+    assert len(live.play(kill)) == 3
+    (revived,) = live.of(events.Revived)
+    assert (revived.twin, revived.incarnation) == ("ct-02", 2)
+    assert revived.round >= 3
+    assert not {event.code for event in live.of(events.MessageRefused)} & DISHONEST_CODES
+    assert "ct-02" in [e for e in live.of(events.Merged) if e.twin == "ct-01"][-1].weights
+
+
+def test_a_twin_sends_nothing_while_its_disk_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, full, write = make_toy(rounds=2), [True], host.write_atomically
+    live = LiveToy(run, Sites.create(tmp_path, run.names))
+
+    def write_unless_full(path: Path, *arguments: Any, **options: Any) -> None:
+        if full and "ct-03" in path.parts:
+            raise OSError(errno.ENOSPC, "full")
+        write(path, *arguments, **options)
+
+    async def free_space() -> None:
+        await wait_until(lambda: live.nodes["ct-01"].board.get_twin("ct-03") is not None)
+        await wait_until(lambda: live.nodes["ct-01"].board.get_twin("ct-03").state == "disk full")
+        assert not [e for e in live.of(events.MessageReceived) if e.sender == "ct-03"]
+        full.clear()
+
+    monkeypatch.setattr(host, "write_atomically", write_unless_full)
+    assert len(live.play(free_space)) == 3
+    assert [notice.tone for notice in live.of(events.Notice)] == ["bad", "good"]

@@ -1,0 +1,156 @@
+"""Whole live runs from the command line: a rehearsal, and sites in processes of their own."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import urllib.request
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from p2pftl import codes, events
+from p2pftl.results.record import read_events
+from p2pftl.scenario.load import load_scenario
+from tests.live.nodes import (
+    SCENARIO,
+    federate,
+    find_free_port,
+    init_sites,
+    p2pftl,
+    read_error,
+    read_fingerprint,
+    write_pictures,
+)
+from tests.runs import keep_fast
+
+KINDS: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "cloud": {"method": "fedavg"},
+    "secure": {"secure_aggregation": {"k": 2}},
+    "lda": {"transfer": "head", "knowledge": "lda"},
+}
+
+
+def read_models(run: Path) -> dict[str, str]:
+    twins = json.loads((run / "summary.json").read_text())["twins"]
+    return {name: twin["model"] for name, twin in twins.items()}
+
+
+def rehearse_and_simulate(folder: Path, scenario: dict[str, Any], *options: str) -> None:
+    (folder / "s.yaml").write_text(yaml.safe_dump(scenario))
+    for name, arguments in {
+        "live": ["--live", *options],
+        "simulated": ["--executor=local"],
+    }.items():
+        result = p2pftl(folder, "run", "s.yaml", "--out", name, *arguments)
+        assert result.exit_code == 0, result.output
+    assert read_models(folder / "live") == read_models(folder / "simulated")
+    assert (folder / "live/report.html").is_file()
+    assert len([*folder.glob("live/models/*.safetensors")]) == 3
+    assert not [*folder.glob("live/**/*.key")]
+
+
+def make_scenario(folder: Path, **changes: Any) -> dict[str, Any]:
+    write_pictures(folder / "ct", 1)
+    return SCENARIO | {"rounds": 6, "data": SCENARIO["data"] | {"path": "ct"}} | changes
+
+
+@pytest.mark.parametrize("kind", keep_fast(KINDS, "plain", "cloud", "secure"))
+def test_a_rehearsal_gives_the_models_of_the_simulator(kind: str, tmp_path: Path) -> None:
+    rehearse_and_simulate(tmp_path, make_scenario(tmp_path, **KINDS[kind]), "--executor=local")
+
+
+@pytest.mark.slow
+def test_a_rehearsal_of_segmentation_gives_the_models_of_the_simulator(tmp_path: Path) -> None:
+    data = {"use": "synthetic_volumes", "patients": 9, "slices": 8, "size": 32, "cache": "cache"}
+    scenario = {key: part for key, part in SCENARIO.items() if key != "model"}
+    rehearse_and_simulate(
+        tmp_path, scenario | {"task": "segmentation", "data": data}, "--executor=local"
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+def test_a_rehearsal_on_ray_gives_the_models_of_the_simulator(tmp_path: Path) -> None:
+    (tmp_path / "s.yaml").write_text(yaml.safe_dump(make_scenario(tmp_path)))
+    command = [sys.executable, "-m", "p2pftl", "run", "s.yaml", "--live", "--out=live"]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=300)
+    assert p2pftl(tmp_path, "run", "s.yaml", "--executor=local", "--out=simulated").exit_code == 0
+    assert read_models(tmp_path / "live") == read_models(tmp_path / "simulated")
+
+
+def test_a_site_learns_alone_keeps_its_privacy_account_and_predicts_the_run(tmp_path: Path) -> None:
+    """One site holds all three twins, so that no other process is needed."""
+    for number in (1, 2, 3):
+        write_pictures(tmp_path / f"north/ct{number}", number)
+    twins = [f"--twin=ct-0{number}=ct{number}" for number in (1, 2, 3)]
+    url = f"--url=https://127.0.0.1:{find_free_port()}"
+    assert p2pftl(tmp_path / "north", "site", "init", "north", url, *twins).exit_code == 0
+    settings = tmp_path / "north/site/site.yaml"
+    settings.write_text(settings.read_text().replace("max_epsilon: null", "max_epsilon: 10"))
+
+    def run() -> Any:
+        made = federate(tmp_path, sites="north", privacy={"epsilon": 6}, transfer="head")
+        options = ("--site=north/site", "--executor=local", "--accept", read_fingerprint(made))
+        return p2pftl(tmp_path, "run", "lung.federation", *options)
+
+    result = run()
+    assert result.exit_code == 0, result.output
+    (folder,) = tmp_path.glob("north/site/lung-*")
+    log = [event for _, event in read_events(folder / "events.msgpack")]
+    assert log[0].facts["dp_sgd"]["randomness"] == "system"
+    assert [len(event.weights) for event in log if isinstance(event, events.Merged)] == [2] * 6
+    assert 'scores": []' in (folder / "sent/statuses.jsonl").read_text().splitlines()[-1]
+    predicted = p2pftl(tmp_path, "predict", folder / "models/ct-02.safetensors", "north/ct1")
+    assert predicted.exit_code == 0, predicted.output
+    assert p2pftl(tmp_path, "run", "lung.federation", "--site=north/site").exit_code == 0
+    status = p2pftl(tmp_path, "site", "status", "--site=north/site", "--scenario=measured.yaml")
+    assert status.output.count("2/2") == 3
+    assert load_scenario(tmp_path / "measured.yaml").twins.keys() == {"ct-01", "ct-02", "ct-03"}
+    assert read_error(run()).startswith(codes.SITE_LIMIT)  # 6 + 6 > 10
+
+
+@pytest.mark.slow
+def test_three_sites_in_their_own_processes_end_with_all_scores(tmp_path: Path) -> None:
+    init_sites(tmp_path, "--share-scores")
+    fingerprint = read_fingerprint(federate(tmp_path, rounds=3))
+    command = [sys.executable, "-m", "p2pftl", "run", "../lung.federation", "--executor=local"]
+    with ExitStack() as stack:
+
+        def start(name: str) -> subprocess.Popen[str]:
+            options = {"cwd": tmp_path / name, "stdout": subprocess.PIPE, "text": True}
+            node = stack.enter_context(
+                subprocess.Popen([*command, "--accept", fingerprint], **options)
+            )
+            stack.callback(node.kill)
+            return node
+
+        north = start("north")
+        next(line for line in north.stdout if line.startswith("waiting for ct-02"))
+        status = p2pftl(tmp_path / "north", "site", "status").output
+        with urllib.request.urlopen(status.partition("metrics ")[2].split()[0]) as reply:
+            assert b'p2pftl_site_present{site="west"} 0.0' in reply.read()
+        assert (
+            p2pftl(
+                tmp_path / "south", "site", "check", "../lung.federation", "--accept", fingerprint
+            ).exit_code
+            == 0
+        )
+        for node in (north, start("south"), start("west")):
+            node.communicate(timeout=200)
+            assert node.returncode == 0
+    summaries = [json.loads(file.read_text()) for file in tmp_path.glob("*/site/*/summary.json")]
+    scores = [{n: twin["test"]["confusion"] for n, twin in s["twins"].items()} for s in summaries]
+    assert scores == [scores[0]] * 3
+
+
+@pytest.mark.parametrize(
+    "arguments", ["s.yaml --live --resume", "s.yaml --accept 1", "x.federation --seed 0"]
+)
+def test_options_of_the_other_mode_are_refused(arguments: str, tmp_path: Path) -> None:
+    assert read_error(p2pftl(tmp_path, "run", *arguments.split())).startswith(codes.INVALID_OPTIONS)
