@@ -53,6 +53,7 @@ nav:
   - Start:
       - Overview: index.md
       - Tutorial: tutorial.md
+      - Three hospitals: live.md
       - Words from federated learning: words.md
   - How to:
       - Use your own data: data.md
@@ -66,6 +67,7 @@ nav:
       - Search settings: search.md
       - Log to a tracker: trackers.md
       - Stop and resume: resuming.md
+      - Operate a node: live-operation.md
       - Run on a cluster: cluster.md
       - Run under Slurm: slurm.md
       - Segment volumes: segmentation.md

@@ -48,6 +48,7 @@ from p2pftl.scenario.schema import (
     EvaluateSection,
     FeatureCache,
     Link,
+    LiveSection,
     ModelSpec,
     Recipe,
     Scanner,
@@ -412,6 +413,7 @@ def test_extending_lists_every_seam_once_with_its_protocol() -> None:
 
 
 SPELT_OUT = (
+    LiveSection,
     ModelSpec,
     Recipe,
     Compute,
@@ -458,6 +460,7 @@ SECTIONS = {
     "cloud": (CloudSection, {"coordinator"}),
     "secure_aggregation": (SecureAggregation, set()),
     "links": (Link, set()),
+    "live": (LiveSection, set()),
     "security": (SecuritySection, set()),
     "twins": (Scanner, {"kernels"}),
     "kernels": (Kernel, set()),

@@ -178,6 +178,8 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
     declared = [_look_up(scenario, "data", key) for key in ("classes", "targets", "structures")]
     names = next((value for value in declared if value and isinstance(value, list | dict)), ())
     rows.append(("task", f"{_look_up(scenario, 'task', 'use')}: {', '.join(map(str, names))}"))
+    if knowledge := _look_up(scenario, "knowledge", "use"):
+        rows.append(("knowledge", f"{knowledge}, which may add class statistics to the parameters"))
     code = [
         name if name == key else f"{name} (SHA-256 {key})" for name, key in _list_code(file).items()
     ]

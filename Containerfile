@@ -1,0 +1,20 @@
+# One site's node (docs/live-operation.md).
+#
+#   podman build -t p2pftl .
+#   podman run --rm -it --userns=keep-id --shm-size=1g -p 8443:8443 \
+#       -v "$PWD":/node -v /data/ct:/data/ct:ro p2pftl run lung.federation
+#
+# Run `site init` in the same way, so that site.yaml has the container's paths.
+FROM python:3.11-slim
+
+COPY pyproject.toml constraints.txt README.md LICENSE /src/
+COPY p2pftl /src/p2pftl
+RUN pip install --no-cache-dir --constraint /src/constraints.txt '/src[compressed,volumes]' \
+    && rm -r /src \
+    && useradd --uid 1000 node
+
+USER node
+# The site folder, the cards and the federation file lie here; Ray keeps its token in HOME.
+WORKDIR /node
+ENV HOME=/node
+ENTRYPOINT ["p2pftl"]
