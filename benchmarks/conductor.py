@@ -34,7 +34,6 @@ from p2pftl.learning.interfaces import (
     Teacher,
 )
 from p2pftl.params import ParameterLayout, Vector
-from p2pftl.simulation.event_queue import Participant
 from p2pftl.protocol.interfaces import Pace
 from p2pftl.protocol.security.keys import KeyStore
 from p2pftl.protocol.settings import ProtocolSettings
@@ -43,6 +42,7 @@ from p2pftl.results.summary import RunSummary
 from p2pftl.rng import make_generator
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.event_queue import Participant
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.codecs import Dense
