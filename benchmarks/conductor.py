@@ -35,8 +35,10 @@ from p2pftl.learning.interfaces import (
 )
 from p2pftl.params import ParameterLayout, Vector
 from p2pftl.protocol.interfaces import Pace
+from p2pftl.protocol.plain_exchange import PlainExchange
 from p2pftl.protocol.security.keys import KeyStore
 from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.protocol.twin import Twin
 from p2pftl.results.record import EventRecorder
 from p2pftl.results.summary import RunSummary
 from p2pftl.rng import make_generator
@@ -118,9 +120,10 @@ class Recruiter:
     world: World
     keys: KeyStore
 
-    def __call__(self, name: str) -> Participant:
-        from p2pftl.protocol.twin import Twin
+    def get_speed(self, name: str) -> float:
+        return float(make_generator(1, "speed", name).uniform(1.0, 8.0))
 
+    def __call__(self, name: str) -> Twin:
         about = {
             "train": 10,
             "validation": 0,
@@ -129,9 +132,10 @@ class Recruiter:
             "labels": (5, 5),
             "scanner": {},
         }
-        speed = float(make_generator(1, "speed", name).uniform(1.0, 8.0))
-        keys = self.keys.get_keys(name)
-        return Twin(name, Toy(name), self.terms, self.world, keys, speed=speed, description=about)
+        topology, keys = self.world.topology, self.keys.get_keys(name)
+        return Twin(
+            name, Toy(name), self.terms, topology, keys, exchange=PlainExchange, description=about
+        )
 
 
 def measure(case: str, twins: int, events: int, folder: Path) -> dict[str, Any]:

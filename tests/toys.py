@@ -42,6 +42,7 @@ from p2pftl.simulation.conductor import Conductor, incident_events
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.interfaces import Executor, MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.codecs import Dense
 from p2pftl.strategies.mixing import Metropolis
@@ -347,6 +348,10 @@ class Toy:
             device_link=device_link,
             description=about,
         )
+
+    def simulate(self, name: str) -> SimulatedParticipant:
+        """Build a participant with its event queue, to be driven by hand."""
+        return SimulatedParticipant(self(name), self.world, self.get_speed(name))
 
     @property
     def names(self) -> tuple[str, ...]:

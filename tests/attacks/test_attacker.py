@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from p2pftl import events
-from p2pftl.attacks.attacker_twin import AttackerTwin
+from p2pftl.attacks.attacker import Attacker
 from p2pftl.attacks.data_poisoning import Backdoor, LabelFlip
 from p2pftl.attacks.interfaces import Attack, AttackerView, ScriptedAttack, list_attackers
 from p2pftl.attacks.model_poisoning import GaussianNoise, InnerProduct, LittleIsEnough, SignFlip
@@ -33,11 +33,9 @@ class AttackedToy(Toy):
 
     def __call__(self, name: str) -> Any:
         twin: Any = super().__call__(name)
-        if name not in list_attackers(self.attacks):
-            return twin
-        options = {"speed": twin.speed, "description": twin.description, "attacks": self.attacks}
-        arguments = name, twin.task, self.settings, self.world, self.keys.get_keys(name)
-        return AttackerTwin(*arguments, **options, train=range(10), classes=2)
+        if name in list_attackers(self.attacks):
+            twin.behaviour = Attacker(twin, self.attacks, train=range(10), classes=2)
+        return twin
 
 
 def add_attacks(run: Toy, *attacks: ScriptedAttack) -> AttackedToy:

@@ -21,7 +21,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.strategies.aggregators import AgeWeighted, NeighbourhoodFedAvg, PushSum
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.strategies.server.robust import RobustCloud
-from tests.attacks.test_attacker_twin import ATTACKER, HONEST, make_run
+from tests.attacks.test_attacker import ATTACKER, HONEST, make_run
 from tests.protocol.security.test_update_filter import ALL, LAYOUT, OWN
 from tests.toys import Outcome, Pull, play, toy
 

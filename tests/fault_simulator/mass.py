@@ -8,9 +8,9 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.params import Vector
-from p2pftl.simulation.event_queue import Envelope, QueueEventKind
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
 from p2pftl.protocol.transport.messages import read_message_header
+from p2pftl.simulation.event_queue import Envelope
 from tests.fault_simulator.merges import MergeLog
 
 
@@ -21,7 +21,7 @@ def sum_mass(
 
     Args:
         logs: log of each twin
-        sent: messages that have not reached their receiver's process
+        sent: messages that are on their way, or in the event queue of their receiver
     """
     masses, weighted = 0.0, np.zeros(1)
     for mass, vector in _list_masses(logs, sent):
@@ -41,12 +41,6 @@ def _list_masses(
         updates: list[ReceivedUpdate] = [*twin.mailbox.waiting, *log.unusable.values()]
         for update in updates:
             yield update.header.mass, update.payload.values
-        queued = [
-            entry.content
-            for entry in twin.event_queue.entries
-            if entry.key[1] is QueueEventKind.MESSAGE
-        ]
-        envelopes |= {envelope.envelope_id: envelope for envelope in queued}
     for envelope in envelopes.values():
         log = logs[envelope.receiver]
         if envelope.envelope_id not in log.accepted:

@@ -10,6 +10,7 @@ import numpy as np
 
 from p2pftl.protocol.interfaces import Aggregator, SharedModel, WeightedUpdate
 from p2pftl.protocol.messaging import number_message
+from p2pftl.protocol.plain_exchange import PlainExchange
 from p2pftl.protocol.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.protocol.twin import Twin
 from tests.fault_simulator.violation import InvariantViolation
@@ -91,7 +92,9 @@ class MergeLog:
         Where both ends of an edge keep copies, the values are in the copy of the sender.
         """
         header, payload = received.header, received.payload
-        values = self.twin.copies.heard.get(update.sender, update.model.vector)
+        exchange = self.twin.exchange
+        copies = exchange.copies.heard if isinstance(exchange, PlainExchange) else {}
+        values = copies.get(update.sender, update.model.vector)
         if payload.positions is not None:
             values = values[payload.positions]
         return (header.sender, header.round, header.mass, header.age) == (

@@ -13,19 +13,20 @@ from pathlib import Path
 import numpy as np
 
 from p2pftl.events import Event
-from p2pftl.simulation.event_queue import Participant
+from p2pftl.protocol.io import Peer
 from p2pftl.protocol.twin import Twin
 from p2pftl.rng import make_generator
 from p2pftl.runner.early_stopping import EarlyStopping
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.conductor import MAX_HELD_EVENTS, Conductor, incident_events
+from p2pftl.world.world import World
 from tests.fault_simulator.invariants import check_events
 from tests.fault_simulator.mass import sum_mass
 from tests.fault_simulator.merges import MergeLog
 from tests.fault_simulator.scenario import FaultScenario, draw_scenario
 from tests.fault_simulator.swarm import SimulatedProcesses
 from tests.fault_simulator.violation import InvariantViolation
-from tests.toys import Outcome
+from tests.toys import Outcome, Toy
 
 SHOWN_EVENTS = 20
 
@@ -43,6 +44,27 @@ class MemoryStore(CheckpointStore):
 
     def load(self, name: str) -> bytes:
         return self.states[name]
+
+
+@dataclass(frozen=True)
+class WatchedBuilder:
+    """Builds the participants of a toy, and lets a log watch each twin."""
+
+    toy: Toy
+    logs: dict[str, MergeLog]
+
+    @property
+    def world(self) -> World:
+        return self.toy.world
+
+    def get_speed(self, name: str) -> float:
+        return self.toy.get_speed(name)
+
+    def __call__(self, name: str) -> Peer:
+        peer = self.toy(name)
+        if isinstance(peer, Twin):
+            self.logs.setdefault(name, MergeLog(peer)).watch(peer)
+        return peer
 
 
 class Simulation:
@@ -97,7 +119,7 @@ class Simulation:
         toy = self.scenario.toy
         self._swarm = SimulatedProcesses(self._generator, self._deaths, self.scenario.unrevivable)
         first_steps = self._swarm.start(
-            self._build_participant,
+            WatchedBuilder(toy, self._logs),
             [(name,) for name in checkpoint.files] if checkpoint else self.scenario.processes,
             MemoryStore(Path(), self.scenario.saved_every),
             checkpoint,
@@ -150,17 +172,11 @@ class Simulation:
             if len(self.events) % 50 == 0:
                 self._check_mass()
 
-    def _build_participant(self, name: str) -> Participant:
-        participant = self.scenario.toy(name)
-        if isinstance(participant, Twin):
-            self._logs.setdefault(name, MergeLog(participant)).watch(participant)
-        return participant
-
     def _check_mass(self) -> None:
         """Check that push-sum loses no mass."""
         if not self.scenario.conserves_mass:
             return
-        mass, weighted = sum_mass(self._logs, (one.envelope for one in self._swarm.transfers))
+        mass, weighted = sum_mass(self._logs, self._swarm.list_envelopes())
         twins = len(self._logs)
         if abs(mass - twins) > 1e-9 * twins:
             raise InvariantViolation(f"the push-sum mass of {twins} twins is {mass}")

@@ -12,8 +12,8 @@ import numpy as np
 
 from p2pftl.errors import CheckpointError
 from p2pftl.params import Vector
-from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
+from p2pftl.simulation.event_queue import Envelope, QueueEventKind, StepResult
 from p2pftl.simulation.interfaces import (
     ExecutorReport,
     MessageDelivered,
@@ -189,6 +189,15 @@ class SimulatedProcesses:
 
     def stop(self) -> None:
         pass
+
+    def list_envelopes(self) -> list[Envelope]:
+        """Return the messages between processes, and those in the event queues of participants."""
+        return [transfer.envelope for transfer in self.transfers] + [
+            entry.content
+            for name, process in self._homes.items()
+            for entry in process.worker.members[name].event_queue.entries
+            if entry.key[1] is QueueEventKind.MESSAGE
+        ]
 
     # ------------------------------------------------------------------ what a process does
 

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.simulation.event_queue import EventQueue
 from p2pftl.protocol.interfaces import SharedModel
 from p2pftl.protocol.transport.mailbox import Mailbox, SeenMessages
+from p2pftl.simulation.event_queue import EventQueue
 from p2pftl.simulation.lookahead import SafeTimes
 from p2pftl.strategies.aggregators import PushSum, WeightedMean
 from p2pftl.world.world import World

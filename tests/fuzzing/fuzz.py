@@ -9,12 +9,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
+from unittest.mock import patch
 
 import numpy as np
 
 from p2pftl import events
 from p2pftl.params import ParameterLayout, Vector
-from p2pftl.simulation.event_queue import Envelope, Participant
+from p2pftl.protocol import io
 from p2pftl.protocol.security.encryption import Payload
 from p2pftl.protocol.transport.messages import (
     DISHONEST_CODES,
@@ -25,13 +26,16 @@ from p2pftl.protocol.transport.messages import (
 from p2pftl.protocol.transport.round_proofs import pack_proofs
 from p2pftl.rng import make_generator
 from p2pftl.simulation.conductor import Conductor, incident_events
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.state_codec import pack_state
 from p2pftl.strategies.mixing import Similarity
 from p2pftl.strategies.pace import Synchronous
 from p2pftl.strategies.server.fedavg import FedAvg
 from p2pftl.strategies.server.optimizers import FedAdam, FedAvgM
 from p2pftl.strategies.server.swarm_leader import SwarmLeader
+from p2pftl.world.world import World
 from tests.fault_simulator.scenario import draw_scenario
 from tests.fault_simulator.simulate import MemoryStore
 from tests.fault_simulator.task import GoalTask
@@ -83,26 +87,42 @@ class FuzzedRun:
     outcomes: Counter[str] = field(default_factory=Counter)
     sent: int = 0
 
-    def __call__(self, name: str) -> Participant:
-        participant: Any = self.toy(name)
-        send, receive = participant.endpoint.send, participant.endpoint.receive
+    def build_member(self, peer: Any, world: World, speed: float) -> SimulatedParticipant:
+        """Return a participant that counts bad messages and, as the attacker, sends them."""
+        member: Any = SimulatedParticipant(peer, world, speed)
+        send, receive = peer.endpoint.send, peer.endpoint.receive
+        transmit, pop = member._transmit, member.event_queue.pop
+        payloads: dict[int, Payload] = {}  # not encrypted, by message number
+        arrived: Any = None
 
-        def send_more(header: MessageHeader, payload: Payload, *more: Any) -> Any:
-            event, envelope = send(header, payload, *more)
-            for _ in range(MESSAGES_PER_SEND[self.mode] if envelope else 0):
-                participant._envelopes.append(self._spoil(participant, envelope, header, payload))
-            return event, envelope
+        def note_payload(header: MessageHeader, payload: Payload, *more: Any) -> Any:
+            request = send(header, payload, *more)
+            payloads[request.number] = payload
+            return request
 
-        def count(mailbox: Any, envelope: Envelope, *more: Any) -> Any:
-            event, update = receive(mailbox, envelope, *more)
-            if envelope.message_number < 0:
+        def transmit_more(request: io.Send) -> Any:
+            receipt, payload = transmit(request), payloads.pop(request.number)
+            if receipt.delivered_at is not None:
+                true = member._envelopes[-1]
+                for _ in range(MESSAGES_PER_SEND[self.mode]):
+                    member._envelopes.insert(-1, self._spoil(peer, true, request.header, payload))
+            return receipt
+
+        def note_arrival() -> Any:
+            nonlocal arrived
+            t, kind, arrived = pop()
+            return t, kind, arrived
+
+        def count(*arguments: Any) -> Any:
+            event, update = receive(*arguments)
+            if arrived.message_number < 0:
                 self.outcomes[getattr(event, "code", "accepted")] += 1
             return event, update
 
-        participant.endpoint.receive = count
-        if name == self.attacker:
-            participant.endpoint.send = send_more
-        built: Participant = participant
+        member.event_queue.pop, peer.endpoint.receive = note_arrival, count
+        if peer.name == self.attacker:
+            peer.endpoint.send, member._transmit = note_payload, transmit_more
+        built: SimulatedParticipant = member
         return built
 
     def _spoil(
@@ -121,8 +141,7 @@ class FuzzedRun:
                 message = attacker.endpoint.signer.cipher.encrypt(message, envelope.receiver)
         return Envelope(
             envelope.sender, envelope.receiver, envelope.arrival_times[:1], -self.sent,
-            message.head,
-            message.payload, signature=message.signature,
+            message.head, message.payload, signature=message.signature, sent_at=envelope.sent_at,
         )  # fmt: skip
 
     def _sign_bad_message(self, attacker: Any, header: MessageHeader, payload: Payload) -> Message:
@@ -150,9 +169,12 @@ def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
     toy = _vary_toy(draw_scenario(seed).toy, generator)
     run = FuzzedRun(toy, choose(generator, toy.names), mode, generator)
     swarm = LocalExecutor()
-    with warnings.catch_warnings():
+    with (
+        warnings.catch_warnings(),
+        patch("p2pftl.simulation.worker.SimulatedParticipant", run.build_member),
+    ):
         warnings.simplefilter("error")
-        first = swarm.start(run, [toy.names], MemoryStore(Path()))
+        first = swarm.start(toy, [toy.names], MemoryStore(Path()))
         conductor = Conductor(toy.world, swarm, first, incident_events(toy.world.timeline()))
         outcome = make_outcome(list(conductor), conductor)
     for name, member in swarm.worker.members.items():

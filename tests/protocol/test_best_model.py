@@ -22,7 +22,7 @@ def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:
     for event in Conductor(run.world, swarm, first):
         state.feed(event)
     members = swarm.worker.members
-    return {name: twin for name, twin in members.items() if isinstance(twin, Twin)}, state
+    return {name: member.twin for name, member in members.items() if member.twin}, state
 
 
 @pytest.mark.parametrize("pace", [Synchronous(4.0), Asynchronous()], ids=["lockstep", "free"])

@@ -84,7 +84,7 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
         ("update", {"sender": CLOUD, "kind": "answer"}, "E420"),
         ("update", {"kind": "answer", "reply_to": 1 << 40 | 4}, "E421"),
         ("update", {"kind": "upload"}, "E421"),
-        ("update", {"sent_at": 1e9, "closes": 2e9}, "E425"),
+        ("update", {"sent_at": 2e9, "closes": 1e9}, "E425"),
         ("update", {"degree": 4}, "E425"),
         ("update", {"values": -1.0}, "E424"),
         ("update", {"values": 3e38}, "E416"),
@@ -123,12 +123,37 @@ def test_an_impostor_is_named_with_the_name_it_used(
     assert reasons == {f"ct-04 signed it, but used the name of {shown}"}
 
 
-def test_an_update_from_beyond_the_neighbours_is_refused() -> None:
-    everywhere = four()
-    sender = everywhere("ct-03")
+@pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
+def test_false_times_are_taken_for_another_clock_and_change_no_model(
+    play_with_attacker: PlayWithAttacker, cloud: Any
+) -> None:
+    run = four(cloud=cloud)
+    honest = play_with_attacker(run, lambda header: {})
+    outcome = play_with_attacker(
+        run, lambda header: {"sent_at": header.sent_at + 1e9, "closes": header.closes + 1e9}
+    )
+    assert not outcome.of(events.MessageRefused)
+    assert all(np.array_equal(outcome.vectors[name], honest.vectors[name]) for name in HONEST)
+    true, seen = ([e.staleness for e in o.of(events.MessageReceived)] for o in (honest, outcome))
+    assert seen == pytest.approx(true, abs=1e-6)
+
+
+def test_with_encryption_a_message_without_it_is_refused() -> None:
+    run = four()
+    sender = run.simulate("ct-03")
     sender.begin(0.0)
     sender.advance(1e9)  # training has begun
-    receiver = replace(everywhere, world=toy(Ring(twins=4).build(1)).world)("ct-01")
+    receiver = replace(run, settings=replace(run.settings, encrypt=True)).simulate("ct-01")
+    receiver.post(sender.advance(1e9).envelopes[0])
+    assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E411"]
+
+
+def test_an_update_from_beyond_the_neighbours_is_refused() -> None:
+    everywhere = four()
+    sender = everywhere.simulate("ct-03")
+    sender.begin(0.0)
+    sender.advance(1e9)  # training has begun
+    receiver = replace(everywhere, world=toy(Ring(twins=4).build(1)).world).simulate("ct-01")
     receiver.post(sender.advance(1e9).envelopes[0])
     assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E422"]
 

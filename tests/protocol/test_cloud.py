@@ -18,9 +18,9 @@ from p2pftl.params import ParameterLayout
 from p2pftl.protocol.checkpoint import CloudState
 from p2pftl.protocol.cloud import Cloud
 from p2pftl.protocol.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
-from p2pftl.simulation.event_queue import Envelope
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.registry import find_policy, list_policies
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.codecs import Dense, TopK
 from p2pftl.strategies.pace import Asynchronous, Synchronous
@@ -460,7 +460,7 @@ def test_the_cloud_does_not_crash_when_all_is_over(tmp_path: Path) -> None:
 
 def upload(run: Toy, name: str = "ct-01") -> Envelope:
     """The first upload of a twin."""
-    twin = run(name)
+    twin = run.simulate(name)
     twin.begin(0.0)
     found = [parcel for _ in range(3) for parcel in twin.advance(1e9).envelopes]
     return next(parcel for parcel in found if parcel.receiver == CLOUD)
@@ -474,7 +474,7 @@ def cloud_of(run: Toy) -> Cloud:
 
 def test_an_upload_is_counted_once_and_garbage_not_at_all() -> None:
     run = cloudy()
-    cloud, parcel = cloud_of(run), upload(run)
+    cloud, parcel = run.simulate(CLOUD), upload(run)
     broken = Envelope(
         parcel.sender, CLOUD, parcel.arrival_times, 99, parcel.head[:-1], parcel.payload
     )
@@ -486,16 +486,18 @@ def test_an_upload_is_counted_once_and_garbage_not_at_all() -> None:
         if isinstance(event, events.MessageRefused)
     ]
     assert sorted(codes) == ["E407", "E419"]
-    assert list(cloud.uploads) == ["ct-01"]
+    assert isinstance(cloud.peer, Cloud)
+    assert list(cloud.peer.uploads) == ["ct-01"]
 
 
 def test_the_cloud_refuses_what_is_no_upload() -> None:
     run = toy(Ring(names=("a", "b")).build(1), rounds=1)
-    twin = run("a")
+    twin = run.simulate("a")
     twin.begin(0.0)
     twin.advance(1e9)  # training has begun
     (parcel,) = twin.advance(1e9).envelopes
-    cloud = cloud_of(replace(run, settings=replace(run.settings, cloud=CloudSettings(1, 1.0, 1.0))))
+    settings = replace(run.settings, cloud=CloudSettings(1, 1.0, 1.0))
+    cloud = replace(run, settings=settings).simulate(CLOUD)
     cloud.post(replace(parcel, receiver=CLOUD, arrival_times=(0.5,)))
     (refusal,) = cloud.advance(1.0).events
     assert isinstance(refusal, events.MessageRefused)

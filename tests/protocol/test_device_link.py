@@ -347,7 +347,7 @@ def test_push_sum_loses_no_mass_to_a_twin_that_withholds_for_a_while(tmp_path: P
     events = list(
         Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
     )
-    twins: Sequence[Any] = [swarm.worker.members[name] for name in run.settings.everyone]
+    twins: Sequence[Any] = [swarm.worker.members[name].twin for name in run.settings.everyone]
     assert len([event for event in events if isinstance(event, facts.UpdateWithheld)]) > 3
     assert math.fsum(twin.shared_model.mass for twin in twins) == pytest.approx(4, rel=1e-12)
     ends, starts = (
@@ -651,13 +651,14 @@ def test_training_that_is_computed_early_learns_from_the_same_studies() -> None:
     run = felt(4, device_link=ward(troubles=BROKEN, day_s=0.2), pace=Synchronous(0.5))
     steps: list[list[bytes]] = []
     for early in (False, True):
-        twin: Any = run("ct-02")
-        found = list(twin.begin(0.0).events)
+        member = run.simulate("ct-02")
+        twin: Any = member.twin
+        found = list(member.begin(0.0).events)
         while not twin.retired:
-            found += twin.advance(math.inf).events
+            found += member.advance(math.inf).events
             if early and twin.started_training:
-                assert twin.started_training.data == twin._current_data()
-                twin.train_locally()
+                assert twin.started_training.data == twin.get_data()
+                member.compute_training()
         steps.append(plain(found))
     assert steps[0] == steps[1]
 

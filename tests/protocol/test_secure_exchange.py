@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from p2pftl import events
-from p2pftl.simulation.event_queue import Envelope, QueueEventKind
+from p2pftl.protocol.io import Peer
 from p2pftl.protocol.secure_aggregation.pairwise import (
     SecureAggregation,
     ViewMember,
@@ -20,9 +20,10 @@ from p2pftl.protocol.secure_aggregation.pairwise import (
     decode_sum,
     pack_members,
 )
-from p2pftl.protocol.secure_twin import SecureTwin
 from p2pftl.protocol.transport.messages import MessageHeader, hash_payload, read_message_header
+from p2pftl.simulation.event_queue import Envelope, QueueEventKind
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.strategies.aggregators import AgeWeighted, NeighbourhoodFedAvg, WeightedMean
 from p2pftl.strategies.keep import ReplaceOwn
 from p2pftl.strategies.pace import Synchronous
@@ -167,14 +168,16 @@ class CuriousReceiver:
         self.run, self.t, self.seq = run, 1.0, 100
         self.twins: dict[str, Any] = {name: run(name) for name in run.names}
         self.saved = {name: bytes(twin.snapshot()) for name, twin in self.twins.items()}
+        self.members: dict[str, SimulatedParticipant] = {}
         for twin in self.twins.values():
             self.announce(twin, 0.0)
-        self.draft = replace(self.twins[RECEIVER].offers[0].header, closes=1e6)
+        self.draft = replace(self.twins[RECEIVER].exchange.offers[0].header, closes=1e6)
 
-    def announce(self, twin: SecureTwin, at: float) -> None:
-        twin.begin(at)
-        while twin.event_queue.next_time_of(QueueEventKind.DEADLINE) > 1e9:
-            twin.advance(at + 0.6)
+    def announce(self, twin: Peer, at: float) -> None:
+        member = self.members[twin.name] = SimulatedParticipant(twin, self.run.world)
+        member.begin(at)
+        while member.event_queue.next_time_of(QueueEventKind.DEADLINE) > 1e9:
+            member.advance(at + 0.6)
 
     def ask(self, name: str, kind: str, content: bytes = b"", **changes: Any) -> Any:
         """Return the payload of the answer, or the code of the refusal."""
@@ -183,14 +186,20 @@ class CuriousReceiver:
             self.draft, kind=kind, receiver=name, seq=self.seq, sent_at=self.t,
             sha256=hash_payload(payload), **changes,
         )  # fmt: skip
-        self.twins[name].post(self.twins[RECEIVER].endpoint.send(header, payload)[1])
-        step = self.twins[name].advance(self.t + 0.5)
+        sent = self.twins[RECEIVER].endpoint.send(header, payload).message
+        envelope = Envelope(
+            RECEIVER, name, (self.t + 0.1,), self.seq, sent.head, sent.payload,
+            signature=sent.signature, sent_at=self.t,
+        )  # fmt: skip
+        self.members[name].post(envelope)
+        step = self.members[name].advance(self.t + 0.5)
         refused = [event.code for event in step.events if isinstance(event, events.MessageRefused)]
         return refused[0] if refused else step.envelopes[0].payload if step.envelopes else None
 
     def make_view(self, names: list[str], weights: tuple[float, ...] = (0.2,) * 4) -> bytes:
         nonces = [
-            bytes(self.twins[n].offers[0].nonce) if self.twins[n].offers else b"" for n in names
+            bytes(self.twins[n].exchange.offers[0].nonce) if self.twins[n].exchange.offers else b""
+            for n in names
         ]
         return pack_members(list(map(ViewMember, names, nonces, weights)), self.run.names)
 
@@ -207,8 +216,8 @@ def test_a_second_view_of_one_round_is_refused() -> None:
     assert curious.ask("ct-02", "roll_call").nbytes == 0
     # The attack has power: if the twins forgot their view, the difference would be ct-05's model.
     for name in SENDERS:
-        curious.twins[name].offers[0].views.clear()
-        curious.twins[name].offers[0].delivered.clear()
+        curious.twins[name].exchange.offers[0].views.clear()
+        curious.twins[name].exchange.offers[0].delivered.clear()
     part = decode_sum(np.sum([one.view(np.uint64) for one in curious.collect(SENDERS[:3])], axis=0))
     assert whole is not None and part is not None  # noqa: PT018
     np.testing.assert_allclose((whole - part) / 0.2, curious.twins["ct-05"].vector, atol=1e-6)
@@ -253,11 +262,10 @@ def test_revived_twins_do_not_give_the_same_values_to_a_second_view() -> None:
     view = curious.make_view(SENDERS[:3])
     for name in SENDERS[:3]:
         before, twin = curious.twins[name].vector, curious.run(name)
-        assert isinstance(twin, SecureTwin)
         twin.restore(curious.saved[name], 2)
         curious.twins[name] = twin
         curious.announce(twin, curious.t)
-        assert np.array_equal(twin.vector, before)
+        assert np.array_equal(curious.twins[name].vector, before)
         assert curious.ask(name, "roll_call").nbytes == 0
         assert curious.ask(name, "view", view) == "E409"
 
@@ -280,7 +288,7 @@ def test_a_member_with_wrong_pads_spoils_no_model(tmp_path: Path) -> None:
     class WrongKeys(LocalExecutor):
         def start(self, *arguments: Any) -> Any:  # type: ignore[override]
             steps = super().start(*arguments)
-            twin: Any = self.worker.members["ct-05"]
+            twin: Any = self.worker.members["ct-05"].twin
             twin.keys.derive_pairwise_key = lambda peer, context: bytes(32)
             return steps
 

@@ -19,12 +19,12 @@ from hypothesis import strategies as st
 from p2pftl import events as facts
 from p2pftl.learning.interfaces import CurrentData, RoundWorkload
 from p2pftl.params import Vector
-from p2pftl.simulation.event_queue import StepResult
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.protocol.transport.messages import MESSAGE_PREFIX
 from p2pftl.registry import find_policy, list_policies
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.interfaces import MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import PushSum
@@ -302,9 +302,10 @@ def test_what_nobody_received_does_not_count_as_sent(tmp_path: Path) -> None:
     run = toy(rounds=3, rate=0.5, task=Together, codec=TopK(), incidents=away, pace=Asynchronous())
     swarm = LocalExecutor()
     list(Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path))))
-    lone, other = (swarm.worker.members[name] for name in ("ct-01", "ct-02"))
-    assert (lone.last_sent == lone.model.initial).all()  # type: ignore[attr-defined]
-    assert np.count_nonzero(other.last_sent != other.model.initial) > 0.1 * len(other.vector)  # type: ignore[attr-defined]
+    twins: Sequence[Any] = [swarm.worker.members[name].twin for name in ("ct-01", "ct-02")]
+    lone, other = twins
+    assert (lone.last_sent == lone.model.initial).all()
+    assert np.count_nonzero(other.last_sent != other.model.initial) > 0.1 * len(other.vector)
 
 
 @cross(codec=registered("codec"), pace=paces(4.0))
@@ -529,7 +530,7 @@ def mass_and_sum(run: Toy, folder: Path) -> tuple[float, Matrix, Matrix]:
     events = list(
         Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(folder)))
     )
-    twins: Sequence[Any] = [swarm.worker.members[name] for name in run.settings.everyone]
+    twins: Sequence[Any] = [swarm.worker.members[name].twin for name in run.settings.everyone]
     shares = [
         (
             twin.shared_model.mass,

@@ -27,6 +27,7 @@ from p2pftl.registry import find_policy, list_policies
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.simulation.worker import Worker
 from p2pftl.state_codec import STATE_MAGIC, STATE_PREFIX, STATE_SCHEMA
 from p2pftl.strategies.pace import Asynchronous, Synchronous
@@ -235,15 +236,16 @@ def begun() -> Callable[[], Twin]:
 def test_a_restored_twin_goes_on_to_the_same_bits(rounds: int) -> None:
     make = begun()
     whole, first, second = make(), make(), make()
+    members = {twin: SimulatedParticipant(twin, toy().world) for twin in (whole, first, second)}
     for twin in (whole, first):
-        twin.begin(0.0)
+        members[twin].begin(0.0)
     for _ in range(rounds):
-        first.advance(1e9)
+        members[first].advance(1e9)
     second.restore(first.snapshot(), 2)
-    second.begin(77.0)
+    members[second].begin(77.0)
     for twin in (whole, second):
         while not twin.retired:
-            twin.advance(1e9)
+            members[twin].advance(1e9)
     assert whole.vector.tobytes() == second.vector.tobytes()
     assert whole.memory is not None
     assert second.memory is not None

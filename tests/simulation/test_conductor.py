@@ -15,10 +15,10 @@ import pytest
 from p2pftl import events as facts
 from p2pftl.errors import CheckpointError
 from p2pftl.events import Event
-from p2pftl.simulation.event_queue import StepResult
 from p2pftl.rng import make_generator
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import MAX_REVIVALS, Conductor, incident_events
+from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.interfaces import (
     ExecutorReport,
     MessageDelivered,

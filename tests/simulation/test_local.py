@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import AgeWeighted, PushSum, WeightedMean

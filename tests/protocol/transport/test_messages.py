@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 
 from p2pftl.errors import MessageError
 from p2pftl.events import MessageRefused
-from p2pftl.simulation.event_queue import Envelope
 from p2pftl.protocol.interfaces import LIFECYCLES
 from p2pftl.protocol.transport.messages import (
     MAX_HEADER_BYTES,
@@ -31,6 +30,7 @@ from p2pftl.protocol.transport.messages import (
 )
 from p2pftl.protocol.transport.value_checks import check_magnitudes
 from p2pftl.scanner.qa.lifecycle import LIFECYCLE_TRANSITIONS
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.world.topologies import Ring
 from tests.protocol.mail import EXPECTED, PART, WHOLE, altered, header, mailbox, message, wrapped
 from tests.toys import LAYOUT, Toy, toy
@@ -441,7 +441,7 @@ def test_the_hash_is_that_of_the_payload() -> None:
 
 def test_a_payload_hashed_in_this_process_is_not_hashed_again_and_any_other_is() -> None:
     run = toy(Ring(names=("a", "b")).build(1), rounds=1)
-    sender = run("a")
+    sender = run.simulate("a")
     sender.begin(0.0)
     sender.advance(1e9)  # training has begun
     (parcel,) = sender.advance(1e9).envelopes
@@ -460,7 +460,7 @@ def test_a_payload_hashed_in_this_process_is_not_hashed_again_and_any_other_is()
 
 def code_of(run: Toy, parcel: Envelope) -> str:
     """How twin b takes it."""
-    receiver = run("b")
+    receiver = run.simulate("b")
     receiver.post(parcel)
     (event,) = receiver.advance(1e9).events
     return event.code if isinstance(event, MessageRefused) else ""

@@ -19,9 +19,9 @@ from p2pftl.errors import ScenarioError
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
-from p2pftl.simulation.event_queue import Envelope
 from p2pftl.protocol.transport.messages import read_message_header
 from p2pftl.scenario.load import load_scenario
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.strategies.keep import ReplaceOwn
 from p2pftl.strategies.knowledge.policies import LdaHead, Prototypes, Proxy, extend_layout
 from p2pftl.strategies.partners import AllNeighbours, NoPartners, OnePeerExponential

@@ -16,13 +16,13 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.errors import P2pftlError
 from p2pftl.params import Vector
-from p2pftl.simulation.event_queue import Envelope
 from p2pftl.protocol.transport.messages import MAX_HEADER_BYTES
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.strategies.server.universal import UniversalFusion
 from p2pftl.world.topology import CLOUD
 from tests.tasks.encoder.shapes import stripes

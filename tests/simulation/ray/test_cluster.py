@@ -113,7 +113,7 @@ class Elsewhere:
     """A recruit whose third twin's studies are not on its machine."""
 
     def __init__(self, toy: Toy) -> None:
-        self.toy = toy
+        self.toy, self.world, self.get_speed = toy, toy.world, toy.get_speed
 
     def __call__(self, name: str) -> Any:
         if name == "ct-03":
@@ -128,7 +128,7 @@ def test_studies_that_are_not_there_are_one_error_that_names_the_machine(
         DataError,
         match=r"E301 .*ct-03, ct-04: .* \d+\.\d+\.\d+\.\d+; .*live mode",
     ) as caught:
-        executor.start(Elsewhere(toy(SIX)), PAIRS, CheckpointStore(tmp_path))  # type: ignore[arg-type]
+        executor.start(Elsewhere(toy(SIX)), PAIRS, CheckpointStore(tmp_path))
     assert "DOE" not in str(caught.value)
 
 

@@ -423,6 +423,9 @@ class Stillborn:
     def world(self) -> World:
         return self.toy.world
 
+    def get_speed(self, name: str) -> float:
+        return self.toy.get_speed(name)
+
     def __call__(self, name: str) -> Any:
         if name == "ct-03":
             self.ask()

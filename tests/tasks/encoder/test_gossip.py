@@ -13,8 +13,8 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.networks.models import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full
-from p2pftl.simulation.event_queue import Envelope
 from p2pftl.protocol.settings import CloudSettings
+from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.interfaces import MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.tasks.encoder.config import EncoderSpec
