@@ -122,5 +122,5 @@ def _convert_times(update: ReceivedUpdate, sent_at: float) -> ReceivedUpdate:
     header, offset = update.header, sent_at - update.header.sent_at
     if not offset:
         return update
-    header = replace(header, sent_at=header.sent_at + offset, closes=header.closes + offset)
+    header = replace(header, sent_at=sent_at, closes=sent_at + (header.closes - header.sent_at))
     return replace(update, header=header, clock_offset=offset)

@@ -393,7 +393,8 @@ class Twin:
             vector = self.behaviour.present_model(self.shared_model.vector)
             payload = self.settings.codecs["upload"].encode(vector)
         header = self.build_header("upload", t, payload, self.shared_model.age, 1.0)
-        header = replace(header, receiver=CLOUD, model=self.chosen_cloud_model)
+        closes = max(header.closes, header.sent_at)  # the partners' receipts may have come after it
+        header = replace(header, receiver=CLOUD, closes=closes, model=self.chosen_cloud_model)
         current.upload_number = self._send(header, payload, patience=wait)
         self._unconfirmed[current.upload_number] = CLOUD
         # Set now, because the answer may overtake the receipt.
@@ -403,7 +404,7 @@ class Twin:
         current = self.get_round()
         # Without partners only the wait keeps a twin from getting ahead of the others.
         is_alone = self.settings.pace.lockstep and not current.expected_senders
-        if not (is_delivered or is_alone):
+        if not (is_delivered or is_alone or current.cloud_answers):
             current.cloud_deadline = -math.inf
             self.emit(events.CloudMissed(t=t, twin=self.name, round=current.number))
         self._start_waiting(t)
@@ -612,8 +613,14 @@ class Twin:
         return self.behaviour.select_data(data)
 
     def find_partners(self, round: int) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
-        """Return receivers, senders and whether edges are directed, see `find_round_partners`."""
-        return find_round_partners(self.topology, self.settings, self.name, round)
+        """Return receivers, senders and whether edges are directed, see `find_round_partners`.
+
+        A vacant seat is no sender. As a receiver it counts like a twin that is away.
+        """
+        receivers, senders, directed = find_round_partners(
+            self.topology, self.settings, self.name, round
+        )
+        return receivers, tuple(filter(self.keys.knows, senders)), directed
 
     def build_header(
         self, kind: str, t: float, payload: Bytes, age: float, mass: float
