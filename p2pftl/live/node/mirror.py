@@ -81,7 +81,11 @@ class Mirror:
                 continue
             if name not in node.drivers:
                 yield from self._check_presence(t, name, card.site, status)
-            yield from self._mirror_twin(t, name, card.site, status or TwinStatus())
+            if status is None:
+                unheard = events.TwinReported(t=t, twin=name, site=card.site, state="not heard")
+                yield from self._report(unheard)
+            else:
+                yield from self._mirror_twin(t, name, card.site, status)
         yield from self._list_link_problems(t)
 
     def _list_member_changes(self, t: float) -> Iterator[events.Event]:
@@ -104,7 +108,8 @@ class Mirror:
         board = self.node.board
         if board.is_present(site) or (status and status.state == "done"):
             if name in self._absent:
-                yield events.IncidentEnded(t=t, twin=name, kind=OUTAGE, text=f"{name} is back")
+                text = f"{name} is back" if board.is_present(site) else f"{name} has finished"
+                yield events.IncidentEnded(t=t, twin=name, kind=OUTAGE, text=text)
         elif name not in self._absent and status and t - self._since > board.absent_after:
             text = f"{name} at {site} is absent: {self.explain_absence(site)}"
             yield events.IncidentBegan(t=t, twin=name, kind=OUTAGE, text=text)
