@@ -17,6 +17,7 @@ TERMS = {
     "95 % interval": "the range of values that agree with the results, given their scatter",
     "topology": "who is whose neighbour",
     "virtual time": "the simulated clock of twins and links; wall time is what the run really took",
+    "elapsed time": "real time since the first round began",
     "message": "what one participant sends to another, such as a model update",
     "local-only baseline": "the same run, but every twin trains on its own and exchanges nothing",
     "margin": "how much better the twins are than the local-only baseline",

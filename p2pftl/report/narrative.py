@@ -15,6 +15,7 @@ from p2pftl.results.formatting import (
 )
 from p2pftl.results.history import IncidentSpan, RunHistory
 from p2pftl.results.run_state import CLOUD
+from p2pftl.results.sites import name_total
 from p2pftl.results.summary import SummaryDict, read_metrics
 from p2pftl.tasks.interfaces import join_names
 
@@ -45,7 +46,7 @@ def describe_setup(history: RunHistory) -> str:
     kind = ("synthetic " if plan.synthetic else "") + _DATA_PHRASES.get(
         data.get("use", ""), "images"
     )
-    count = len(history.last_state.rows)
+    count = len(history.list_working_twins())
     who = "twin of a CT scanner" if count == 1 else "twins of CT scanners"
     first = f"{spell_number(count).capitalize()} {who} trained {_describe_model(model)} on {kind}"
     goal = plan.goal and f" {plan.goal}"
@@ -97,6 +98,8 @@ def describe_outcome(document: SummaryDict) -> str:
     """Describe the test scores, and those of the local-only baseline."""
     lead = read_metrics(document).leading
     value = document["mean"].get(lead.key)
+    if "sites" in document:
+        return " ".join(map(format_sentence, describe_site_scores(document)))
     if value is None:
         return "No twin was scored on the test set."
     twins = "honest twins" if document.get("attackers") else "twins"
@@ -119,11 +122,38 @@ def describe_outcome(document: SummaryDict) -> str:
     )
 
 
+def describe_site_scores(document: SummaryDict) -> list[str]:
+    """Describe the leading metric of each twin of this site, and of the sum with other sites."""
+    lead, sites, lines = read_metrics(document).leading, document["sites"], []
+    for name in document["twins"]:
+        twin = sites["twins"][name]
+        if (value := (twin["test"] or {}).get(lead.key)) is None:
+            lines.append(f"{name} has no test {lead.title}")
+            continue
+        lines.append(
+            f"test {lead.title} of {name} after round {twin['tested_after']}:"
+            f" {format_metric(value)} on {format_count(twin['test_images'] or 0, 'image')} of"
+            " this site"
+        )
+    total = sites["total"]
+    if total and not {*total["twins"]} <= {*document["twins"]}:
+        how = "mean weighted by images" if lead.key in total["weighted"] else "summed"
+        lines.append(
+            f"test {lead.title} of {name_total(total)}: {format_metric(total['test'][lead.key])} on"
+            f" {format_count(total['test_images'], 'image')} ({how}; each model at its own site)"
+        )
+    return lines if document["twins"] else ["this site has no twin", *lines]
+
+
 def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) -> str:
     """Describe the score of the cloud's own model, and the failures that explain it; "" if none."""
     cloud, lead = document.get("cloud"), read_metrics(document).leading
     if not cloud:
         return ""
+    if "sites" in document:  # it sees only the merges or misses that happen there
+        merged = f"The cloud here merged {format_times(cloud['merges'] or 0)}. "
+        missed = f"Twins here went on without the cloud's answer {format_times(cloud['missed'])}."
+        return (merged * bool(cloud["merges"]) + missed * bool(cloud["missed"])).strip()
     merges = f"merged {format_times(cloud['merges'])}" if cloud["merges"] else "never merged"
     failures = [
         span.start
@@ -216,6 +246,8 @@ def describe_incident(history: RunHistory, span: IncidentSpan) -> str:
     """Describe an incident and its consequences in a few sentences."""
     until = span.end if span.end is not None else history.end_time
     start = format_sentence(span.text)
+    if history.last_state.site:  # what others did meanwhile is not seen
+        return f"{start} It {'had not come back' if span.end is None else 'was heard of again'}."
     if span.kind == "outage" and CLOUD in span.twins:
         return f"{start} {_describe_cloud_outage(history, span.start, until)}"
     if span.kind == "crash":
@@ -239,9 +271,16 @@ def describe_traffic(history: RunHistory) -> str:
         run_state.messages_refused,
     )
     if not sent:
-        return "No message was sent."
+        return "This site sent no message." if run_state.site else "No message was sent."
     words = f"{format_count(sent, 'message')} ({format_bytes(run_state.bytes)})"
     words += " was sent" if sent == 1 else " were sent"
+    if run_state.is_live:
+        words += " by this site" * bool(run_state.site)
+        return (
+            f"{words}, of which {run_state.messages_queued:,} went to a partner that was absent"
+            " or done; such messages are queued. Of those received:"
+            f" {run_state.describe_refused_messages()}."
+        )
     if lost:
         verb = "was" if lost == 1 else "were"
         words += f"; {lost:,} ({100 * lost / sent:.1f} %) {verb} lost on the way"
@@ -306,6 +345,8 @@ def describe_run_status(document: SummaryDict) -> str:
     """Describe how the run ended, "" if it ended normally."""
     status, reasons = document["status"], document.get("reasons") or ()
     why = f" {format_sentence('; '.join(reasons))}" if reasons else ""
+    if status == "interrupted" and "sites" in document:  # its node may still be running
+        return f"This site had not finished: what follows is what was done until then.{why}"
     if status == "interrupted":
         return f"The run was interrupted: what follows is what was done until then.{why}"
     if status == "failed":

@@ -141,6 +141,8 @@ class RunHistory:
         bytes_over_time: (virtual seconds, bytes sent by all so far)
         devices: twin -> history of its scanner, empty without devices
         merge_weights: sender -> weights that others gave to its updates, only with devices
+        join_times: participant of another site -> when it was first seen at work
+        notices: what a live node told its operator
         wall: recording time of the last event, seconds since the start
     """
 
@@ -172,6 +174,8 @@ class RunHistory:
     bytes_over_time: list[tuple[float, int]] = field(default_factory=list)
     devices: dict[str, DeviceHistory] = field(default_factory=dict)
     merge_weights: dict[str, list[MergeWeight]] = field(default_factory=lambda: defaultdict(list))
+    join_times: dict[str, float] = field(default_factory=dict)
+    notices: list[events.Notice] = field(default_factory=list)
     wall: float = 0.0
 
     def feed(self, event: Event, wall: float = 0.0) -> None:
@@ -187,6 +191,11 @@ class RunHistory:
         """Time of the last event, virtual seconds."""
         return self.last_state.now
 
+    def list_working_twins(self) -> list[str]:
+        """Return all twins but those of other sites that were never seen at work."""
+        rows = self.last_state.rows.values()
+        return [row.name for row in rows if not row.is_remote or row.name in self.join_times]
+
     def number_incidents(self) -> list[IncidentSpan]:
         """Number the incidents from 1 in order of their start, and return them in this order."""
         ordered = sorted(self.incident_spans, key=lambda span: (span.start, span.kind, span.twins))
@@ -197,13 +206,29 @@ class RunHistory:
     def _add_shard(self, event: events.TwinReady) -> None:
         self.shards.setdefault(event.twin, event)
 
+    def _add_notice(self, event: events.Notice) -> None:
+        self.notices.append(event)
+
+    def _add_status(self, event: events.TwinReported) -> None:
+        is_at_work = event.round or event.state in ("training", "waiting", "alone")
+        if is_at_work and event.site != self.last_state.site:
+            self.join_times.setdefault(event.twin, event.t)
+
     def _add_training(self, event: events.TrainingStarted) -> None:
         self.training_times[event.twin].append((event.t, event.until))
 
+    def _end_training(self, event: Event) -> None:
+        """Set the end of a live training, which was not known at its start."""
+        periods = self.training_times.get(event.twin)
+        if self.last_state.is_live and periods and periods[-1][0] == periods[-1][1]:
+            periods[-1] = (periods[-1][0], event.t)
+
     def _count_rejected_training(self, event: events.TrainingRejected) -> None:
+        self._end_training(event)
         self.rejected_trainings += 1
 
     def _add_loss(self, event: events.TrainingFinished) -> None:
+        self._end_training(event)
         if event.twin in self.last_state.attackers:
             return
         self.losses[event.twin].append(
@@ -212,6 +237,8 @@ class RunHistory:
 
     def _add_score(self, event: events.Scored) -> None:
         if event.twin in self.last_state.attackers:  # curves are those of the honest twins
+            return
+        if self.last_state.get_participant(event.twin).is_remote:  # tested on other patients
             return
         number = self.last_state.round_number(event.round)
         value = event.metrics.get(self.last_state.headline_metric.key)
@@ -230,7 +257,7 @@ class RunHistory:
         traffic.bytes += event.bytes
         self.edge_bytes[_sort_edge(event.twin, event.to)] += event.bytes
         self.bytes_over_time.append((event.t, self.last_state.bytes))
-        if event.arrives is None:
+        if event.arrives is None and not self.last_state.is_live:
             traffic.lost += 1
             traffic.bytes_lost += event.bytes
             self.lost_messages[event.lost or "lost"] += 1
@@ -288,6 +315,8 @@ class RunHistory:
 
     def _add_revival(self, event: events.Revived) -> None:
         self.revivals.append(event)
+        if self.last_state.is_live:  # no incident tells of it
+            self._add_notice(events.Notice(t=event.t, text=f"{event.twin} was started again"))
         for span in self._find_open_crashes(event.twin):
             span.end = event.t
 
@@ -409,5 +438,7 @@ _HISTORY_EVENT_HANDLERS: dict[type[Event], Callable[[RunHistory, Any], None]] = 
     events.Revived: RunHistory._add_revival,
     events.TwinLost: RunHistory._add_lost_twin,
     events.TwinDone: RunHistory._add_end_time,
+    events.TwinReported: RunHistory._add_status,
+    events.Notice: RunHistory._add_notice,
     **dict.fromkeys(device_history.DEVICE_EVENT_TYPES, RunHistory._add_device_event),
 }

@@ -79,7 +79,7 @@ def list_noise_warnings(facts: Mapping[str, Any]) -> list[str]:
     compared with the length of the noise in the shared parameters, in the best weighted mean of all
     steps of all twins.
     """
-    if "dp_sgd" not in facts:
+    if "dp_sgd" not in facts or facts.get("live"):  # a site knows only its own patients
         return []
     twins, unit = facts["dp_sgd"]["twins"].values(), facts["dp_sgd"]["unit"]
     precision = sum(t["steps"] * (t["units"] * t["sampling_rate"] / t["noise"]) ** 2 for t in twins)
@@ -107,11 +107,12 @@ def describe_spent_privacy(privacy: Mapping[str, Any]) -> str:
     )
 
 
-def describe_promise(privacy: Mapping[str, Any]) -> str:
+def describe_promise(privacy: Mapping[str, Any], at_site: bool = False) -> str:
     """Say what the entry `privacy` of a summary promises, and of what."""
     simulated = f" ({RANDOMNESS['seed']})" if privacy["randomness"] == "seed" else ""
+    unit = privacy["unit"] + " of this site" * at_site
     return (
-        f"the models are differentially private for each {privacy['unit']}, with epsilon"
+        f"the models are differentially private for each {unit}, with epsilon"
         f" {privacy['epsilon']:g}{simulated}. This report is not: its scores and pictures have no"
         " noise"
     )

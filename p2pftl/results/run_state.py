@@ -23,6 +23,7 @@ from p2pftl.results.suspicion import SuspicionTracker
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
 
 CLOUD = "cloud"
+VACANT = "vacant"  # state of a seat that no site has taken
 # duplicate, older incarnation, late: normal in a network, so they are counted but not announced
 UNANNOUNCED_REFUSALS = frozenset(
     {codes.DUPLICATE_MESSAGE, codes.OLD_INCARNATION, codes.LATE_MESSAGE}
@@ -70,6 +71,10 @@ class ParticipantStatus:
         model: digest of its final model
         cloud_misses: rounds in which the cloud did not answer
         credited_rounds: rounds counted in `RunState.progress`
+        site: member that runs it; "" unless this is the run of a site
+        is_remote: whether it is at another site, and so known only by what it reports
+        train_images: 0 if unknown, as `test_images`
+        tested_after: round of its last test, counted from 1
     """
 
     name: str
@@ -95,16 +100,22 @@ class ParticipantStatus:
     model: str = ""
     cloud_misses: int = 0
     credited_rounds: int = 0
+    site: str = ""
+    is_remote: bool = False
+    train_images: int = 0
+    test_images: int = 0
+    tested_after: int | None = None
 
     @property
     def state(self) -> str:
         """Its state in one or two words; the most serious one if several apply."""
         states = (
+            (VACANT, self.activity == VACANT),
             ("lost", self.lost),
             ("left", self.has_left),
             ("done", self.done),
             ("crashed", self.crashed),
-            ("down", self.open_outages > 0),
+            ("absent" if self.site else "down", self.open_outages > 0),
             ("not yet", self.not_joined),
         )
         return next((word for word, holds in states if holds), self.activity)
@@ -154,6 +165,8 @@ class RunState:
 
     def __init__(self) -> None:
         self.plan: events.RunPlanned | None = None
+        self.is_live = False  # by the real clock: at a site, or in a rehearsal
+        self.site = self.fingerprint = ""  # at a site: its name, and that of the federation's terms
         self.metrics = MetricSet()
         self.early_stop: events.StoppedEarly | None = None
         self.rows: dict[str, ParticipantStatus] = {}
@@ -165,6 +178,7 @@ class RunState:
         self.first_round = 1
         self.status = ""
         self.messages_sent = self.messages_lost = self.messages_refused = 0
+        self.messages_queued = 0  # in live mode, for a receiver that was absent or done
         self.messages_late = 0  # among the refused ones
         self.bytes = 0
         self.cloud_merges = 0
@@ -196,9 +210,19 @@ class RunState:
         return self.metrics.leading
 
     @property
+    def clock_name(self) -> str:
+        """What the times of the events are."""
+        return "elapsed time" if self.is_live else "virtual time"
+
+    @property
+    def own_rows(self) -> list[ParticipantStatus]:
+        """All twins but those of other sites."""
+        return [row for row in self.rows.values() if not row.is_remote]
+
+    @property
     def honest_rows(self) -> list[ParticipantStatus]:
-        """The twins that mean scores are taken over: all but the scripted attackers."""
-        return [row for row in self.rows.values() if row.name not in self.attackers]
+        """The twins that mean scores are taken over: the own ones but the scripted attackers."""
+        return [row for row in self.own_rows if row.name not in self.attackers]
 
     @property
     def rounds(self) -> int:
@@ -219,7 +243,13 @@ class RunState:
 
     @property
     def progress(self) -> float:
-        """Share of all rounds done, 0 to 1. A twin that left or was lost counts as finished."""
+        """Share of all rounds done, 0 to 1. A twin that left or was lost counts as finished.
+
+        At a site, only its own twins count, or all members' if it has none.
+        """
+        if self.site:
+            rows = self.own_rows or [row for row in self.rows.values() if row.site]
+            return fmean(row.round for row in rows) / self.rounds if rows else 0.0
         if self.status in ("done", "degraded"):
             return 1.0
         total = self.rounds * len(self.rows)
@@ -255,6 +285,12 @@ class RunState:
         """Say how many messages were refused, and whether all of them only came late or again."""
         only_late = 0 < self.messages_late == self.messages_refused
         return f"{self.messages_refused:,} refused" + " as late" * only_late
+
+    def describe_undelivered_messages(self) -> str:
+        """Say how many messages were lost, or in live mode found their receiver inactive."""
+        if self.is_live:
+            return f"{self.messages_queued:,} to inactive partners"
+        return f"{self.messages_lost:,} lost"
 
     def list_robustness_warnings(self) -> list[str]:
         """Return the plan's warnings about attacks, and how often a robust rule accepted nobody."""
@@ -319,6 +355,12 @@ class RunState:
         self.exchange_gains.has_gate = "gate" in event.facts.get("policies", {})
         for name, facts in event.facts.get("twins", {}).items():
             self.get_participant(name).scanner = format_scanner(facts.get("scanner"))
+        if (live := event.facts.get("live")) is not None:
+            self.is_live, self.first_round = True, 0
+            self.site, self.fingerprint = live.get("site", ""), live.get("fingerprint", "")
+            for row in self.rows.values() if self.site else ():
+                row.is_remote = row.name not in live["twins"]
+                row.site = "" if row.is_remote else self.site
         self.attackers = event.facts.get("attacks", {})
         self.robustness = event.facts.get("robustness", {})
         for warning in self.robustness.get("warnings", ()):
@@ -334,6 +376,7 @@ class RunState:
         row = self.get_participant(event.twin)
         row.scanner = format_scanner(event.scanner) or row.scanner
         row.incarnation = max(row.incarnation, event.incarnation)
+        row.train_images, row.test_images = event.train, event.test
 
     def _on_training_started(self, event: events.TrainingStarted) -> None:
         row = self.get_participant(event.twin)
@@ -361,7 +404,10 @@ class RunState:
 
     def _on_message_sent(self, event: events.MessageSent) -> None:
         self.messages_sent += 1
-        self.messages_lost += event.arrives is None
+        if self.is_live:
+            self.messages_queued += event.arrives is None
+        else:
+            self.messages_lost += event.arrives is None
         self.bytes += event.bytes
         self.get_participant(event.twin).sent += event.bytes
 
@@ -422,7 +468,10 @@ class RunState:
     def _on_scored(self, event: events.Scored) -> None:
         row = self.get_participant(event.twin)
         row.metrics[event.split] = event.metrics
-        self.score_counts[event.split] += 1
+        if event.split == "test":
+            row.tested_after = self.round_number(event.round)
+        if not (row.is_remote and self.own_rows):
+            self.score_counts[event.split] += 1
         self.metrics = self.metrics.add_undeclared(event.metrics)
         row.update_best_score(event, self.headline_metric)
         value = event.metrics.get(self.headline_metric.key)
@@ -475,7 +524,9 @@ class RunState:
             row.has_left = row.has_left and event.kind != "leave"
             self._update_progress(row)
         # the end of a crash has an event of its own; the other kinds happen at one moment
-        if event.kind not in ("crash", "join", *INSTANT_FAULTS):
+        if self.is_live:
+            self._add_note(event.t, "good", event.text)
+        elif event.kind not in ("crash", "join", *INSTANT_FAULTS):
             self._add_note(
                 event.t, "good", describe_incident_end(event, self.affected_twins(event))
             )
@@ -516,11 +567,16 @@ class RunState:
 
     def _on_twin_reported(self, event: events.TwinReported) -> None:
         row = self.get_participant(event.twin)
-        row.activity, row.partners, row.has_left = event.state, event.partners, not event.site
-        row.round = max(row.round, event.round)
-        self.bytes += event.bytes_sent - row.sent
-        row.sent = event.bytes_sent
-        self._update_progress(row)
+        row.activity, row.site = event.state, event.site
+        if row is self.cloud:
+            row.is_remote = event.site != self.site
+        if not row.is_remote:  # its own events tell the rest
+            return
+        if event.state == VACANT:  # its next occupant does not inherit scores or a finished run
+            row.metrics, row.headline_scores, row.tested_after, row.done = {}, {}, None, False
+            event = events.TwinReported(t=event.t, site="", state=VACANT)
+        row.round, row.partners, row.sent = event.round, event.partners, event.bytes_sent
+        row.train_images, row.test_images = event.train, event.test
 
     def _on_notice(self, event: events.Notice) -> None:
         self._add_note(event.t, event.tone, event.text)

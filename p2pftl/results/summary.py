@@ -19,6 +19,7 @@ from p2pftl.metrics import Metric, MetricSet
 from p2pftl.results.fleet import ScannerState
 from p2pftl.results.privacy import summarize_privacy
 from p2pftl.results.run_state import ParticipantStatus, RunState
+from p2pftl.results.sites import summarize_sites
 
 SUMMARY_FILE = "summary.json"
 CONFIDENCE_LEVEL = 0.95
@@ -64,6 +65,7 @@ class RunSummary:
         - privacy: see `summarize_privacy`, only with differential privacy
         - secure_aggregation: see `SecureSums`, only if it is on
         - source: the source task, only if there was one
+        - sites: see `summarize_sites`, only at a site; all other keys are then of that site only
 
         Args:
             digest: hash of the run's events
@@ -81,7 +83,7 @@ class RunSummary:
                 **_summarize_twin(row, metrics, run_state.fleet.find_scanner(row.name)),
                 "best": _summarize_best_model(row, run_state),
             }
-            for row in run_state.rows.values()
+            for row in run_state.own_rows
         }
         honest = {row.name: twins[row.name] for row in run_state.honest_rows}
         content: SummaryDict = {
@@ -115,6 +117,14 @@ class RunSummary:
             "consensus_distance": consensus_distance,
             "versions": dict(versions or {}),
         }
+        if run_state.is_live:  # no sender knows the fate of its messages
+            content["messages"] |= {
+                "delivered": None,
+                "lost": None,
+                "queued": run_state.messages_queued,
+            }
+        if run_state.site:
+            content["sites"] = summarize_sites(run_state)
         if run_state.attackers:
             content["attackers"] = run_state.attackers
         if run_state.exchange_gains.has_gate:
@@ -282,7 +292,7 @@ def _fill_undefined(scores: Mapping[str, Any] | None, metrics: MetricSet) -> Sum
 def _summarize_cloud(run_state: RunState) -> SummaryDict:
     row = run_state.cloud
     return {
-        "merges": run_state.cloud_merges,
+        "merges": None if row and row.is_remote else run_state.cloud_merges,
         "bytes_sent": row.sent if row else 0,
         "missed": sum(twin.cloud_misses for twin in run_state.rows.values()),
         "groups": [list(group) for group in run_state.cloud_groups],

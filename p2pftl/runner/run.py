@@ -20,6 +20,7 @@ from p2pftl.cpu_count import count_usable_cores
 from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.events import Event, RoundDone, RunPlanned, SinkPolicy
 from p2pftl.protocol.security.key_files import open_key_folder
+from p2pftl.report.narrative import describe_site_scores
 from p2pftl.report.terminal.console_log import RunDisplay
 from p2pftl.report.terminal.live import choose_display, replay_events
 from p2pftl.results import summary
@@ -474,7 +475,9 @@ def _format_closing_lines(
     kind = "synthetic test" if document["synthetic"] else "test"
     whose = " of the honest twins" if document.get("attackers") else ""
     margins = (document.get("local_baseline") or {}).get("margin", {})
-    for metric in summary.read_metrics(document).leading_on_all_tests:
+    if at_site := "sites" in document:
+        yield from describe_site_scores(document)
+    for metric in () if at_site else summary.read_metrics(document).leading_on_all_tests:
         value, margin = document["mean"].get(metric.key), margins.get(metric.key)
         if value is not None:
             against = (
@@ -486,7 +489,8 @@ def _format_closing_lines(
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
     if "secure_aggregation" in document:
         yield f"secure aggregation: {outcome.summary.last_state.secure_sums.describe()}"
-    yield f"digest {outcome.digest}"
+    if not at_site:
+        yield f"digest {outcome.digest}"
     yield f"report {page}"
     if outcome.status != "done":
         yield f"status {outcome.status}" + (

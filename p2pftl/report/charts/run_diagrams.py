@@ -93,9 +93,8 @@ def draw_run_timeline(
     for tick in x.ticks(round(width / 106)):
         parts.append(make_line(x(tick), top, x(tick), height - 36, "grid"))
         parts.append(make_label(x(tick), height - 20, f"{tick:,.6g}", "tick", "middle"))
-    parts.append(
-        make_label((left + width - right) / 2, height - 4, "virtual time, s", "axis-name", "middle")
-    )
+    label = f"{history.last_state.clock_name}, s"
+    parts.append(make_label((left + width - right) / 2, height - 4, label, "axis-name", "middle"))
     parts += _draw_incident_numbers(spans, x, top, height)
     for i, name in enumerate(names):
         parts.append(_draw_timeline_row(history, name, spans, x, top + pitch * i + 3, pitch - 7))
@@ -104,7 +103,7 @@ def draw_run_timeline(
 
 def select_timeline_rows(history: RunHistory, spans: Sequence[IncidentSpan]) -> list[str]:
     """Return all participants; of too many, those with incidents and with the lowest scores."""
-    names = list(history.last_state.rows)
+    names = history.list_working_twins()
     if len(names) > MAX_TIMELINE_ROWS:
         affected = {name for span in spans for name in span.twins}
         split, metric = history.last_state.split, history.last_state.headline_metric
@@ -124,7 +123,8 @@ def select_timeline_rows(history: RunHistory, spans: Sequence[IncidentSpan]) -> 
 def get_presence(history: RunHistory, name: str) -> tuple[float, float]:
     """Return from when to when a participant took part, virtual seconds."""
     periods = history.training_times.get(name, [])
-    return periods[0][0] if periods else 0.0, history.end_times.get(name, history.end_time)
+    start = periods[0][0] if periods else history.join_times.get(name, 0.0)
+    return start, history.end_times.get(name, history.end_time)
 
 
 def list_trainings(

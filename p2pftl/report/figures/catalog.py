@@ -43,7 +43,7 @@ def list_figures(run: Path) -> dict[str, Figure]:
     report = load_report_data(run)
     synthetic = ["synthetic data"] if report.synthetic else []
     unfinished = [] if report.document["status"] in ("done", "degraded") else ["unfinished run"]
-    note = ", ".join(synthetic + unfinished)
+    note = ", ".join(synthetic + unfinished + [f"site {report.site}"] * bool(report.site))
     # in a run the scanners are simulated, even if the images are real
     scanner_note = ", ".join([*synthetic, "simulated scanner", *unfinished])
     groups = (
@@ -80,7 +80,11 @@ def _list_curves(report: ReportData) -> Charts:
         over_time, over_rounds = sections.build_curve_plots(report, title, own, baseline)
         if over_rounds.bands:
             yield name, f"{title} by round", CurveChart(over_rounds)
-            yield f"{name}_by_time", f"{title} by virtual time", CurveChart(over_time)
+            yield (
+                f"{name}_by_time",
+                f"{title} by {history.last_state.clock_name}",
+                CurveChart(over_time),
+            )
     if plot := traffic.build_score_by_bytes(report):
         y_label = f"{'Test' if history.scores['test'] else 'Validation'} {lead.title}"
         yield f"{lead.key}_by_bytes", plot.title, CurveChart(replace(plot, title=y_label))
@@ -124,7 +128,7 @@ def _list_labels(report: ReportData) -> Charts:
 def _list_exchange_charts(report: ReportData) -> Charts:
     history, state = report.history, report.history.last_state
     twins = list(state.rows)
-    if twins:
+    if twins and not report.site:  # a site knows only its own traffic and merges
         places = run_diagrams.place_participants(history, report.facts, 520, 430)
         if min(places, key=lambda name: places[name][1]) == CLOUD:
             places[CLOUD] = places[CLOUD][0], -30.0  # in its corner, clear of the twins' names
@@ -135,7 +139,7 @@ def _list_exchange_charts(report: ReportData) -> Charts:
             f"{state.split} {state.headline_metric.title}",
         )
         yield "topology", "Graph with traffic and last scores", network
-    if sent := traffic.list_bytes_sent(history):
+    if not report.is_live and (sent := traffic.list_bytes_sent(history)):
         bars = {name: (count - lost, lost) for name, count, lost in sent}
         label = "MB sent, header included"
         if len(history.traffic) > traffic.MAX_SENDERS:
@@ -144,6 +148,7 @@ def _list_exchange_charts(report: ReportData) -> Charts:
     if len(twins) > MAX_ROWS:
         return
     senders = [*twins, CLOUD] if state.cloud else twins
+    twins = [row.name for row in state.own_rows]
     if history.influence:
         weights = [[history.influence.get((a, b), 0.0) for b in senders] for a in twins]
         labels = ("receiver", "sender", "weight over all merges")
@@ -161,7 +166,7 @@ def _list_timeline(report: ReportData) -> Charts:
     history, spans = report.history, report.incident_spans
     names = run_diagrams.select_timeline_rows(history, spans)
     periods = [period for name in names for period in _list_periods(report, name)]
-    label = "virtual time, s"
+    label = f"{history.last_state.clock_name}, s"
     if len(history.last_state.rows) > run_diagrams.MAX_TIMELINE_ROWS:
         shown, total = run_diagrams.MAX_TIMELINE_ROWS, len(history.last_state.rows)
         label += f" (the {shown} most eventful of {total:,} twins)"
@@ -180,7 +185,9 @@ def _list_periods(report: ReportData, name: str) -> Iterator[Period]:
         yield Period(name, "end of a round", t, t)
     for span in spans:
         if name in span.twins:
-            kind = INCIDENT_KINDS.get(span.kind, "one-time incident")
+            kind = (
+                "absent" if report.is_live else INCIDENT_KINDS.get(span.kind, "one-time incident")
+            )
             until = run_diagrams.get_incident_end(span, history.end_time)
             yield Period(name, kind, span.start, until, f"{span.number}: {span.text}")
     if name in history.last_state.rows and history.last_state.rows[name].lost:

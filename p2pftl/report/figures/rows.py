@@ -36,6 +36,7 @@ BAR_STYLES: dict[str, dict[str, Any]] = {
     "present": {"facecolor": PALE},
     "local training": {"facecolor": SKY},
     "switched off": {"facecolor": "white", "edgecolor": ORANGE, "hatch": "//////"},
+    "absent": {"facecolor": "white", "edgecolor": ORANGE, "hatch": "//////"},
     "process dead": {"facecolor": VERMILION},
     "other incident": {"facecolor": ORANGE},
     "being commissioned": {"facecolor": "#dddddd"},

@@ -78,7 +78,7 @@ def render_breakdowns(report: ReportData) -> str:
     if not breakdowns:
         return ""
     leading = breakdowns[0]
-    text = "On the common test set."
+    text = f"On {report.test_set}."
     if leading.local_baseline:
         text += " In brackets: the same twin in the local-only baseline."
     if leading.has_unknown_parts:

@@ -51,16 +51,18 @@ def render_confusion_matrices(report: ReportData) -> str:
     if together is None:
         return _render_twin_confusions(report, matrices, lead) if matrices else ""
     total, names = together
-    count = len(total)
+    count, here = len(total), " of this site" * bool(report.site)
     large_cell = max(18.0, min(max(64.0, 6.4 * max(map(len, names))), 96.0, 400.0 / count))
     large = make_tag(
         "figure",
         charts.draw_matrix(
-            total, names, names, large_cell, name="Confusion matrix of all twins together"
+            total, names, names, large_cell, name=f"Confusion matrix of all twins{here} together"
         ),
         make_tag(
             "figcaption",
-            f"all {len(matrices):,} twins together" if len(matrices) > 1 else "the only twin",
+            f"all {len(matrices):,} twins{here} together"
+            if len(matrices) > 1
+            else f"the only twin{here}",
         ),
     )
     small_cell = max(6.0, min(28.0, 96.0 / count))
@@ -70,7 +72,7 @@ def render_confusion_matrices(report: ReportData) -> str:
         matrix = charts.draw_matrix(rows, (), (), small_cell, name=f"Confusion matrix of {name}")
         small.append(make_tag("figure", matrix, _make_caption(name, score)))
     text = (
-        "On the common test set. Rows: the true class. Columns: the predicted one. The tint is the"
+        f"On {report.test_set}. Rows: the true class. Columns: the predicted one. The tint is the"
         f" share within the row. Beside a twin's name: its {lead.title}."
     )
     if len(matrices) > MAX_TWIN_MATRICES:

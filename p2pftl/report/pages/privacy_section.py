@@ -28,7 +28,9 @@ def render_privacy(document: SummaryDict, run: Path) -> tuple[str, str]:
     if not (spent or audit):
         return "", ""
     promise = (
-        _render_sentence(privacy.describe_promise(document["privacy"]), "lead") if spent else ""
+        _render_sentence(privacy.describe_promise(document["privacy"], "sites" in document), "lead")
+        if spent
+        else ""
     )
     return promise + verdict, make_tag("section", make_tag("h2", "Privacy"), *spent, *audit)
 

@@ -20,6 +20,7 @@ from p2pftl.report.pages import (
     scanner_and_model,
     scanners,
     sections,
+    sites,
     suspicion_section,
     traffic,
     twin_page,
@@ -65,6 +66,7 @@ def write_run_report(run: Path) -> Path:
         sections.render_run_headline(
             report, render_secure_aggregation_lead(report.facts) + privacy_lead
         ),
+        *([sites.render_sites(report)] if report.site else []),
         suspicion_section.render_suspicion_section(report.history.last_state.suspicion),
         render_secure_aggregation_section(report.facts, report.history.last_state.secure_sums),
         privacy_details,
@@ -84,7 +86,9 @@ def write_run_report(run: Path) -> Path:
         sections.render_rerun_instructions(report),
     )
     target, twins_folder = run / REPORT_FILE, run / device_logs.TWINS_FOLDER
-    title = f"{report.document['name'] or 'run'}: p2pftl report"
+    title = f"{report.title}: p2pftl report"
+    if report.site:
+        title += f", federation {report.history.last_state.fingerprint}"
     try:
         if scanner_names:
             make_private_folder(twins_folder)
@@ -167,7 +171,8 @@ def _load_summary(run: Path, history: RunHistory, local_baseline: RunHistory | N
     """Read summary.json; compute it from the events if the run was killed before it was written."""
     try:
         document: SummaryDict = json.loads((run / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
-        if isinstance(document, dict) and document.keys() >= REQUIRED_SUMMARY_KEYS:
+        required = REQUIRED_SUMMARY_KEYS | ({"sites"} if history.last_state.site else set())
+        if isinstance(document, dict) and document.keys() >= required:
             return document
     except (OSError, ValueError):
         pass

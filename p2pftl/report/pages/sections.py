@@ -43,6 +43,7 @@ from p2pftl.tasks.interfaces import join_names
 
 MAX_SLICES, MAX_SLICE_BYTES = 24, 900_000
 MAX_LISTED_TWINS = 100
+MAX_NOTICES = 40
 # facts on the data that are told elsewhere, or are lists with an entry for each test image
 UNLISTED_DATA_FACTS = ("classes", "tests", "test_labels", "test_patients", "test_sites")
 
@@ -72,6 +73,24 @@ class ReportData:
         return read_metrics(self.document)
 
     @property
+    def is_live(self) -> bool:
+        """Whether the run went by the real clock: at a site, or in a rehearsal."""
+        return self.history.last_state.is_live
+
+    @property
+    def site(self) -> str:
+        """Name of the site whose run this is; "" in the simulator and in a rehearsal."""
+        return self.history.last_state.site
+
+    @property
+    def title(self) -> str:
+        return f"{self.document['name'] or 'run'}{self.site and f' at site {self.site}'}"
+
+    @property
+    def test_set(self) -> str:
+        return "this site's test patients" if self.site else "the common test set"
+
+    @property
     def synthetic(self) -> bool:
         """Whether the images are synthetic."""
         return bool(self.history.last_state.plan and self.history.last_state.plan.synthetic)
@@ -95,8 +114,13 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
     """
     document, history = report.document, report.history
     badge = make_tag("span", "synthetic data", class_="badge") if report.synthetic else ""
-    top = make_tag("p", "p2pftl report", class_="over") + make_tag(
-        "h1", escape_text(document["name"] or "run"), " ", badge
+    over = "p2pftl report"
+    if report.site:
+        over += f" · live federation {history.last_state.fingerprint}"
+    elif report.is_live:
+        over += " · rehearsal of live mode, with all twins on one machine"
+    top = make_tag("p", escape_text(over), class_="over") + make_tag(
+        "h1", escape_text(report.title), " ", badge
     )
     lead = make_tag("p", escape_text(narrative.describe_setup(history)), class_="lead") + make_tag(
         "p", escape_text(narrative.describe_outcome(document)), class_="lead"
@@ -133,7 +157,7 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
             make_tag("figure", charts.draw_dumbbell_chart(scores, metric), hint),
             class_="beside",
         )
-    words = ["twin", "study", "round", "topology", "message", "virtual time"]
+    words = ["twin", "study", "round", "topology", "message", history.last_state.clock_name]
     optional = ("synthetic CT", "ggo", "cloud", "attacker", "95 % interval")
     words += [word for word in optional if re.search(rf"\b{word}s?\b", lead)]
     words += ["local-only baseline", "margin"] if document.get("local_baseline") else []
@@ -151,7 +175,10 @@ def list_final_scores(report: ReportData) -> list[tuple[str, float | None, float
 
 def render_data_notes(report: ReportData) -> str:
     """Render what the reader of the data left out, changed or guessed."""
-    notes = [note.partition(" ") for note in report.document.get("data_notes", ())]
+    texts = report.document.get("data_notes", ())
+    if report.site:  # "ct-01: E328 text"
+        texts = [re.sub(r"^(\S+:) (\S+)", r"\2 \1", text) for text in texts]
+    notes = [note.partition(" ") for note in texts]
     items = [
         make_tag("li", escape_text(text), " ", make_tag("span", escape_text(code), class_="hint"))
         for code, _, text in notes
@@ -163,6 +190,8 @@ def render_data_notes(report: ReportData) -> str:
 def render_learning_curves(report: ReportData) -> str:
     """Render the curves of test score, validation score and training loss, by time and by round."""
     history, local_baseline = report.history, report.local_baseline
+    if report.site and not report.document["twins"]:
+        return ""
     figures = []
     for split in ("test", "validation"):
         title = f"{split.capitalize()} {report.metrics.leading.title}"
@@ -175,7 +204,10 @@ def render_learning_curves(report: ReportData) -> str:
         return make_tag(
             "section", heading, make_tag("p", "Too few rounds were done to draw a curve.")
         )
-    keys = [("mean", "mean of the twins"), ("band", "lowest to highest")]
+    keys = [
+        ("mean", "mean of the twins" + " here" * bool(report.site)),
+        ("band", "lowest to highest"),
+    ]
     if len(history.last_state.rows) <= charts.MAX_TWIN_CURVES:
         keys.append(("thin", "each twin"))
     if local_baseline:
@@ -212,6 +244,18 @@ def render_topology_section(report: ReportData) -> str:
         "consensus distance at the end": _format_scientific(consensus_distance),
     }
     rows = [(key, escape_text(value)) for key, value in values.items()]
+    if report.is_live:  # no process has all models
+        del rows[-1]
+    terms = ["edge", "diameter", "degree", "mixing", "spectral gap"]
+    if report.site:  # the traffic on the edges is not known here
+        table = make_html_table(("planned graph", ">"), rows, "facts")
+        return make_tag(
+            "section",
+            make_tag("h2", "Who learnt from whom"),
+            make_tag("p", "The merges of other sites are not seen here.", class_="hint"),
+            make_tag("div", table, _draw_influence_matrix(report), class_="beside"),
+            render_terms(*terms),
+        )
     picture = make_tag("figure", run_diagrams.draw_topology_traffic(report.history))
     side = make_tag(
         "div", make_html_table(("graph", ">"), rows, "facts"), _draw_influence_matrix(report)
@@ -226,7 +270,7 @@ def render_topology_section(report: ReportData) -> str:
         make_tag("h2", "Who learnt from whom"),
         make_tag("p", text, class_="hint"),
         make_tag("div", picture, side, class_="beside"),
-        render_terms("edge", "diameter", "degree", "mixing", "spectral gap", "consensus distance"),
+        render_terms(*terms, *([] if report.is_live else ["consensus distance"])),
     )
 
 
@@ -243,15 +287,17 @@ def render_incident_timeline(report: ReportData) -> str:
         if items
         else make_tag("p", "No twin or link failed, and none was scripted to.")
     )
+    keys = [("training", "local training"), ("up", "present"), ("round", "end of a round")]
     hint = render_legend(
-        ("training", "local training"),
-        ("up", "present"),
-        ("round", "end of a round"),
+        *keys,
         ("down", "switched off"),
         ("dead", "process dead"),
         ("overlay", "other incident"),
         ("incident", "one-time incident"),
     )
+    if report.is_live:
+        hint = render_legend(*keys, ("down", "absent"))
+        incident_list = _render_live_incidents(report, items)
     figure = "".join(
         make_tag(
             "figure",
@@ -265,6 +311,12 @@ def render_incident_timeline(report: ReportData) -> str:
     if twin_count > run_diagrams.MAX_TIMELINE_ROWS:
         text = f"The {run_diagrams.MAX_TIMELINE_ROWS} most eventful of {twin_count:,} twins."
         note = make_tag("p", text, class_="hint")
+    if report.site:
+        text = (
+            "Other sites are drawn as their statuses arrived here, without their training."
+            " A time in which this site's node did not run is not marked."
+        )
+        note += make_tag("p", escape_text(text), class_="hint")
     return make_tag(
         "section",
         make_tag("h2", "Timeline"),
@@ -277,9 +329,25 @@ def render_incident_timeline(report: ReportData) -> str:
     )
 
 
+def _render_live_incidents(report: ReportData, absences: Sequence[str]) -> str:
+    """Render the list items `absences`, and the last notices of the node."""
+    notices = report.history.notices
+    lines = [
+        make_tag("li", make_tag("b", format_seconds(notice.t)), " ", escape_text(notice.text))
+        for notice in notices[-MAX_NOTICES:]
+    ]
+    if len(notices) > MAX_NOTICES:
+        lines.insert(0, make_tag("li", format_count(len(notices) - MAX_NOTICES, "earlier notice")))
+    parts = make_tag("ol", *absences, class_="incidents") if absences else ""
+    parts += make_tag("ul", *lines) if lines else ""
+    return parts or make_tag("p", "No absence or failure was noticed.")
+
+
 def render_twin_tables(report: ReportData) -> str:
     """Render two tables: the scores of every twin, and its scanner and data."""
     document, lead = report.document, report.metrics.leading
+    if report.site and not document["twins"]:
+        return ""
     attackers, has_best = document.get("attackers", ()), "privacy" not in document
     honest = [twin["test"] for name, twin in document["twins"].items() if name not in attackers]
     limits = {
@@ -332,16 +400,15 @@ def render_twin_tables(report: ReportData) -> str:
             " has all."
         )
     top = (
-        make_tag("h2", "Every twin"),
+        make_tag("h2", "Every twin" + " of this site" * bool(report.site)),
         make_tag("p", text, class_="hint"),
         make_html_table(heads, rows, "dense"),
         render_terms(
             metrics=[each for each in report.metrics if each not in report.metrics.headline]
         ),
     )
-    return make_tag(
-        "section", *top, make_tag("h3", "Scanners and shards"), _render_shard_table(report, names)
-    )
+    heading = make_tag("h3", "Data" if report.site else "Scanners and shards")
+    return make_tag("section", *top, heading, _render_shard_table(report, names))
 
 
 def _explain_twin_table(report: ReportData, has_best: bool) -> str:
@@ -357,7 +424,8 @@ def _explain_twin_table(report: ReportData, has_best: bool) -> str:
             f"best model: validation and test {title} of the twin's best model on its own"
             " validation data, and its round (models/best, if models are saved)"
         )
-    return "; ".join([*words, "#2: second incarnation, after a crash."])
+    cause = "a restart" if report.is_live else "a crash"
+    return "; ".join([*words, f"#2: second incarnation, after {cause}."])
 
 
 def render_sample_slices(report: ReportData) -> str:
@@ -425,21 +493,28 @@ def render_rerun_instructions(report: ReportData) -> str:
         if document.get("executor") in ("local", "ray")
         else ""
     )
-    command = make_tag(
-        "pre", escape_text(f"p2pftl run scenario.yaml{executor}\np2pftl replay .\np2pftl report .")
+    rerun = (
+        "" if report.site else f"p2pftl run scenario.yaml{' --live' * report.is_live}{executor}\n"
     )
+    command = make_tag("pre", escape_text(f"{rerun}p2pftl replay .\np2pftl report ."))
     text = (
         "In the folder of this run. The first command gives the same digest with any executor and"
         " any number of workers."
     )
-    if document.get("privacy", {}).get("randomness") == "system":
+    if report.site:
+        text = "In the folder of this run, these commands show it again and rewrite this report."
+    elif document.get("privacy", {}).get("randomness") == "system":
         text = "In the folder of this run. The first command spends epsilon again, on new noise."
+    elif report.is_live:
+        text = "In the folder of this run. Results depend on real timing, and may differ."
     model, data = facts.get("model", {}), facts.get("data", {})
     left = [
         ("seed", escape_text(document["seed"])),
-        ("digest", make_tag("code", escape_text(document["digest"]))),
+        ("fingerprint", make_tag("code", escape_text(report.history.last_state.fingerprint)))
+        if report.site
+        else ("digest", make_tag("code", escape_text(document["digest"]))),
         ("executor", escape_text(document["executor"])),
-        ("virtual time", format_seconds(document["virtual_seconds"])),
+        (report.history.last_state.clock_name, format_seconds(document["virtual_seconds"])),
         ("wall time", format_wall_time(document["wall_seconds"])),
         *(
             (f"version of {escape_text(name)}", escape_text(version))
@@ -465,6 +540,7 @@ def render_rerun_instructions(report: ReportData) -> str:
         (f"data {escape_text(key)}", escape_text(format_setting(value)))
         for key, value in data.items()
         if key not in UNLISTED_DATA_FACTS
+        and not (report.site and (key == "split" or not document["twins"]))
     ]
     tables = make_tag(
         "div",
@@ -474,11 +550,11 @@ def render_rerun_instructions(report: ReportData) -> str:
     )
     return make_tag(
         "section",
-        make_tag("h2", "Run it again"),
+        make_tag("h2", "About this run" if report.site else "Run it again"),
         make_tag("p", text, class_="hint"),
         command,
         tables,
-        render_terms("seed", "digest", "executor"),
+        render_terms("seed", *([] if report.site else ["digest"]), "executor"),
     )
 
 
@@ -505,6 +581,10 @@ def _render_key_figures(report: ReportData, local_baseline: SummaryDict | None) 
             ", ".join(f"{metric.title} {format_metric(mean.get(metric.key))}" for metric in others),
         )
     ]
+    if report.site:
+        own = len(document["twins"])
+        name = f"{'mean ' * (own > 1)}test {lead.title} here"
+        figures = [(name, *figures[0][1:])] if own else []
     if local_baseline:
         limits = local_baseline["interval"][lead.key]
         interval = (
@@ -517,15 +597,16 @@ def _render_key_figures(report: ReportData, local_baseline: SummaryDict | None) 
             ("margin", format_difference(local_baseline["margin"][lead.key]), interval),
         ]
     rounds = document.get("stopped_after") or document["rounds"]
+    undelivered = report.history.last_state.describe_undelivered_messages()
     figures += [
         (
-            "sent",
+            "sent from here" if report.site else "sent",
             format_bytes(document["bytes_sent"]),
-            f"{format_count(messages['sent'], 'message')}, {messages['lost']:,} lost,"
+            f"{format_count(messages['sent'], 'message')}, {undelivered},"
             f" {report.history.last_state.describe_refused_messages()}",
         ),
         (
-            "virtual time",
+            report.history.last_state.clock_name,
             format_seconds(document["virtual_seconds"]),
             f"{format_wall_time(document['wall_seconds'])} wall, {format_count(rounds, 'round')}",
         ),
@@ -569,7 +650,7 @@ def build_curve_plots(
     rounds, times = aggregate_by_round(curves), aggregate_by_time(curves)
     over_time = Plot(
         name,
-        "virtual time, s",
+        f"{report.history.last_state.clock_name}, s",
         times,
         extract_twin_curves(curves, "time"),
         aggregate_by_time(baseline_curves),
@@ -590,16 +671,16 @@ def _draw_influence_matrix(report: ReportData) -> str:
     names = [*report.history.last_state.rows, *([CLOUD] if report.history.last_state.cloud else [])]
     if not report.history.influence or len(names) > 26:
         return ""
+    receivers = [row.name for row in report.history.last_state.own_rows]
     rows = [
         [report.history.influence.get((receiver, sender), 0.0) for sender in names]
-        for receiver in names
-        if receiver != CLOUD
+        for receiver in receivers
     ]
     cell = max(14.0, min(34.0, 330.0 / len(names)))
     drawn = charts.draw_matrix(
         rows,
         [_strip_name_prefix(name) for name in names] if cell >= 20 else (),
-        [name for name in names if name != CLOUD],
+        receivers,
         cell,
         show_shares=True,
         name="Weights in merges",
@@ -627,7 +708,7 @@ def select_listed_twins(document: SummaryDict, lead: Metric) -> list[str]:
 def _render_shard_table(report: ReportData, names: Sequence[str]) -> str:
     """Render the scanner, the sizes of the data sets and the neighbours of each twin."""
     classes = report.history.last_state.plan.classes if report.history.last_state.plan else ()
-    heads = (
+    heads = [
         "twin",
         "vendor",
         "kernel",
@@ -642,7 +723,7 @@ def _render_shard_table(report: ReportData, names: Sequence[str]) -> str:
         ">test",
         "labels",
         "neighbours",
-    )
+    ]
     rows = []
     for name in names:
         facts, shard = report.facts.get("twins", {}).get(name, {}), report.history.shards.get(name)
@@ -668,9 +749,13 @@ def _render_shard_table(report: ReportData, names: Sequence[str]) -> str:
         for i, name in enumerate(classes)
         if any(get_label_counts(report, twin) for twin in names)
     )
-    terms = render_terms("shard", "kernel", "kVp", "dose", "HU", "speed")
+    terms = render_terms("shard", "kernel", "kVp", "dose", "HU", *["speed"] * (not report.is_live))
+    if report.is_live:  # the speed is simulated, and so is the scanner that a site's plan names
+        speed = heads.index(">speed")
+        for cells in (heads, *rows):
+            del cells[1 if report.site else speed : speed + 1]
     table = make_html_table(heads, rows, "dense shards")
-    return table + make_tag("p", class_keys, class_="legend") + terms
+    return table + make_tag("p", class_keys, class_="legend") + ("" if report.site else terms)
 
 
 def get_label_counts(report: ReportData, name: str) -> list[int]:

@@ -23,7 +23,7 @@ def render_traffic_section(report: ReportData) -> str:
     rows, plot = list_bytes_sent(history), build_score_by_bytes(report)
     score_by_bytes = make_tag("figure", charts.draw_curves(plot)) if plot else ""
     bars = ""
-    if rows:
+    if rows and not report.is_live:  # they split the bytes into delivered and lost ones
         legend = render_legend(("bar", "delivered"), ("bar-lost", "lost"))
         bars = make_tag("figure", charts.draw_traffic_bars(rows), legend)
     text = make_tag("p", escape_text(narrative.describe_traffic(history)))
@@ -69,7 +69,8 @@ def build_score_by_bytes(report: ReportData) -> Plot | None:
         replace(band, x=x) for band in last_baseline for x in (bands[0].x, bands[-1].x)
     ]
     title = f"Mean {split} {report.metrics.leading.title} against bytes sent"
-    return Plot(title, "MB sent by all together", bands, baseline_bands=baseline_bands)
+    label = "MB sent by this site" if report.site else "MB sent by all together"
+    return Plot(title, label, bands, baseline_bands=baseline_bands)
 
 
 def _render_message_facts(report: ReportData) -> str:
@@ -105,7 +106,9 @@ def _render_message_outcomes(history: RunHistory) -> str:
     run_state = history.last_state
     rows = [
         ("sent", "", run_state.messages_sent),
-        ("delivered", "", run_state.messages_sent - run_state.messages_lost),
+        ("queued", "receiver absent or done", run_state.messages_queued)
+        if run_state.is_live
+        else ("delivered", "", run_state.messages_sent - run_state.messages_lost),
     ]
     rows += [("lost", reason, count) for reason, count in history.lost_messages.most_common()]
     rows += [
@@ -118,7 +121,7 @@ def _render_message_outcomes(history: RunHistory) -> str:
             escape_text(reason),
             f"{count:,}",
             f"{100 * count / run_state.messages_sent:.1f} %"
-            if run_state.messages_sent
+            if run_state.messages_sent and not (run_state.site and outcome == "refused")
             else NO_VALUE,
         )
         for outcome, reason, count in rows

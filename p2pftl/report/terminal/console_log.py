@@ -215,9 +215,15 @@ def describe_run_start(run_state: RunState) -> str:
         *(["with DP-SGD"] if "dp_sgd" in plan.facts else []),
         *(["local-only baseline"] if plan.facts.get("exchange") is False else []),
         f"seed {plan.seed}",
+        *([describe_live_mode(run_state)] if run_state.is_live else []),
         *(["synthetic data"] if plan.synthetic else []),
     ]
     return ", ".join(words)
+
+
+def describe_live_mode(run_state: RunState) -> str:
+    """Say where a live run is."""
+    return f"live at site {run_state.site}" if run_state.site else "live rehearsal"
 
 
 def describe_run_progress(run_state: RunState) -> str:
@@ -229,7 +235,7 @@ def describe_run_progress(run_state: RunState) -> str:
     scores = run_state.score_range(run_state.split)
     if scores is not None:
         mean, low, high = scores
-        whose = ", honest twins" if run_state.attackers else ""
+        whose = ", this site" if run_state.site else ", honest twins" * bool(run_state.attackers)
         words.append(
             f"{run_state.headline_metric.title} {format_metric(mean)}"
             f" ({format_metric(low)} to {format_metric(high)}, {run_state.split}{whose})"
@@ -242,6 +248,8 @@ def describe_run_progress(run_state: RunState) -> str:
     words.append(f"{format_bytes(run_state.bytes)} sent")
     if run_state.messages_lost:
         words.append(f"{run_state.messages_lost} lost")
+    if run_state.messages_queued:
+        words.append(run_state.describe_undelivered_messages())
     if run_state.messages_refused:
         words.append(run_state.describe_refused_messages())
     if run_state.suspicion.suspects:
@@ -266,8 +274,8 @@ def _count_abnormal_scanners(run_state: RunState) -> list[str]:
 
 def describe_run_end(run_state: RunState) -> str:
     """Describe the end of the run in one line."""
-    at = format_seconds(run_state.now)
-    return f"{run_state.status} at {at} virtual: {describe_run_progress(run_state)}"
+    at = format_seconds(run_state.now) + " virtual" * (not run_state.is_live)
+    return f"{run_state.status} at {at}: {describe_run_progress(run_state)}"
 
 
 def format_note(note: TickerNote) -> str:

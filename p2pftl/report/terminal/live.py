@@ -17,7 +17,13 @@ from rich.text import Text
 
 from p2pftl.events import Event, RunPlanned
 from p2pftl.report.terminal.console import TerminalConsole
-from p2pftl.report.terminal.console_log import PlainDisplay, QuietDisplay, RunDisplay, format_note
+from p2pftl.report.terminal.console_log import (
+    PlainDisplay,
+    QuietDisplay,
+    RunDisplay,
+    describe_live_mode,
+    format_note,
+)
 from p2pftl.results import record
 from p2pftl.results.fleet import ScannerState
 from p2pftl.results.formatting import (
@@ -44,6 +50,13 @@ STATE_STYLES = {
     "left": ("◁", "dim"),
     "crashed": ("✖", "bold red"),
     "lost": ("✖", "bold red"),
+    "starting": ("◌", "dim"),
+    "ready": ("○", "green"),
+    "alone": ("▲", "yellow"),
+    "absent": ("▼", "yellow"),
+    "not heard": ("?", "yellow"),
+    "disk full": ("✖", "bold red"),
+    "vacant": ("·", "dim"),
 }
 TONE_STYLES = {
     "bad": ("✖", "red"),
@@ -64,6 +77,7 @@ LIFECYCLE_STYLES = {  # lifecycle of a scanner -> (word, colour)
 }
 HEALTH_BARS = ("calibration", "noise", "uniformity", "tube", "data_freshness")
 TROUBLE_ORDER = {"lost": 0, "crashed": 1, "down": 2, "left": 3, "not yet": 4}
+TROUBLE_ORDER |= {"disk full": 1, "absent": 2, "not heard": 2, "alone": 2}
 
 
 class LiveDisplay:
@@ -164,7 +178,7 @@ class LiveDisplay:
         run_state, plan = self.run_state, self.run_state.plan
         left = Text(" p2pftl", style="bold cyan")
         right = Text.assemble(
-            ("virtual ", "dim"),
+            ("last event " if run_state.is_live else "virtual ", "dim"),
             (format_seconds(run_state.now), "bold"),
             ("  wall ", "dim"),
             format_wall_time(self._measure_wall_time()),
@@ -186,6 +200,8 @@ class LiveDisplay:
                 words.append(format_count(len(run_state.attackers), "scripted attacker"))
             if plan.synthetic:
                 words.append("synthetic data")
+            if run_state.is_live:
+                words.append(describe_live_mode(run_state))
             # the first words are those that a reader needs least
             while words[1:] and len(" · ".join(words)) > width - left.cell_len - right.cell_len - 2:
                 del words[0]
@@ -201,6 +217,7 @@ class LiveDisplay:
         if scores is not None:
             mean, low, high = scores
             right.append(" honest" if run_state.attackers else "", style="dim")
+            right.append(" own" if run_state.site else "", style="dim")
             right.append(f" {run_state.split} {run_state.headline_metric.title} ", style="dim")
             right.append(format_metric(mean), style="bold")
             if width >= 90:
@@ -208,7 +225,8 @@ class LiveDisplay:
         right.append(f"  {format_bytes(run_state.bytes)} sent", style="default")
         if width >= 90:
             right.append(
-                f", {run_state.messages_lost:,} lost, {run_state.describe_refused_messages()}",
+                f", {run_state.describe_undelivered_messages()},"
+                f" {run_state.describe_refused_messages()}",
                 style="dim",
             )
         if run_state.fleet.images_arrived and width >= 100:
@@ -306,6 +324,9 @@ class _TwinTable:
         longest = max([len(row.scanner) for row in self.run_state.rows.values()] or [0])
         self.abbreviates_vendors = width_left < longest
         columns[1] = ("scanner", max(7, min(longest, width_left)), "left", shows_scanners)
+        if self.run_state.site:
+            longest = max(len(row.site) for row in self.run_state.all_participants())
+            columns[1] = ("site", max(4, min(longest, width_left - 2)), "left", True)
         self.visible_columns = [column for column in columns if column[3]]
         for title, cells, justify, _ in self.visible_columns:
             table.add_column(
@@ -350,6 +371,7 @@ class _TwinTable:
         cells: dict[str, RenderableType] = {
             "twin": Text(row.name, style="bold"),
             "scanner": _abbreviate_vendor(row.scanner) if self.abbreviates_vendors else row.scanner,
+            "site": Text(row.site, style="dim" if row.is_remote else "bold"),
             "state": Text.assemble(
                 (f"{mark} ", style), (state, style), (incarnation, "bold magenta")
             ),
@@ -383,7 +405,7 @@ class _TwinTable:
             "state": Text(
                 "○ ready" if row.state == "waiting" else f"{mark} {row.state}", style=style
             ),
-            "round": str(self.run_state.cloud_merges),
+            "round": "" if row.is_remote else str(self.run_state.cloud_merges),
             "device": "",
             "images": "",
             "loss": "",
