@@ -187,7 +187,7 @@ def predict_run(folder: Path, outage: float) -> Row:
     from tests.hosts.namespaces import Network
 
     work, rates = (
-        Workload("M1", 3, rounds=16, images=64),
+        Workload("M1", 3, rounds=30, images=64),
         {"north": 30e6, "south": 4e6, "west": 1e6},
     )
     with Network() as network:

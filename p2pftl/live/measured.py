@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from itertools import combinations
+import math
+from collections.abc import Mapping, Sequence, Set
+from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pftl import codes, events
 from p2pftl.atomic_write import write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.live.admission import find_run_folder
 from p2pftl.live.live_scenario import load_values
-from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, Terms
+from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, Outline, Terms
 from p2pftl.live.membership.site import Site
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.live.node.view import NetworkView
@@ -22,8 +23,10 @@ from p2pftl.results import record
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.world.links import MAX_DELAY
 from p2pftl.world.topology import CLOUD
 
+MAX_FACTOR = 1e6  # of an incident
 _HEADING = """\
 # Measured by the site {site} in the federation {name}.
 # It predicts duration and traffic, not accuracy: all twins share this site's images here.
@@ -46,27 +49,7 @@ def write_measured_scenario(site: Site, terms: Terms, view: NetworkView, out: Pa
     path = folder / TERMS_FOLDER / SCENARIO_ENTRY
     values = read_document(path).value
     values["data"] |= locate_data(next(iter(site.config.twins.values())), values["data"])
-    rates = _find_pair_rates(statuses)
-    fastest = max(rates.values(), default=1e9)
-    # The measured rates include the latency.
-    values["links"] = {"latency": 0.0, "bandwidth": fastest, "timeout": 86_400.0}
-    values["incidents"] = [
-        *(
-            {
-                "kind": "slow_link",
-                "link": list(pair),
-                "at": 0.0,
-                "factor": round(fastest / rate, 3),
-            }
-            for pair, rate in rates.items()
-            if rate < fastest / 1.001
-        ),
-        *(
-            {"kind": "leave", "twin": name, "at": 0.0}
-            for name in sorted(terms.outline.receivers.keys() - measured.keys() - {CLOUD})
-        ),
-        *_list_outages(folder),
-    ]
+    values |= _describe_network(terms.outline, statuses, _list_outages(folder))
     plan = compile_plan(load_values(values, path))
     for name, status in measured.items():
         speed = plan.scanners[name].speed * plan.predict_training_time(name) / status.busy_seconds
@@ -81,25 +64,85 @@ def write_measured_scenario(site: Site, terms: Terms, view: NetworkView, out: Pa
         raise UsageError(codes.OUTPUT_NOT_WRITABLE, "cannot be written", where=str(out)) from None
 
 
-def _find_pair_rates(statuses: Mapping[str, TwinStatus]) -> dict[tuple[str, str], float]:
-    """Return the bytes per second of the slower direction of each link that was used."""
-    rates = {}
-    for a, b in combinations(sorted(statuses), 2):
-        if both := [rate for rate in (statuses[a].rates.get(b), statuses[b].rates.get(a)) if rate]:
-            rates[a, b] = min(both)
+class _Outage(NamedTuple):
+    """Time from when a twin was found absent until it was heard again, s."""
+
+    twin: str
+    start: float
+    stop: float
+
+
+def _describe_network(
+    outline: Outline, statuses: Mapping[str, TwinStatus], outages: Sequence[_Outage]
+) -> dict[str, Any]:
+    """Return the keys `links` and `incidents`."""
+    times = sorted({0.0, math.inf, *(t for outage in outages for t in outage[1:])})
+    periods = {
+        (start, stop): _find_pair_rates(
+            statuses, {o.twin for o in outages if o.start <= start < o.stop}
+        )
+        for start, stop in pairwise(times)
+    }
+    fastest = max((rate for rates in periods.values() for rate in rates.values()), default=1e9)
+    incidents = [
+        _make_incident("slow_link", *period, link=list(pair), factor=_bound(fastest / rate))
+        for period, rates in periods.items()
+        for pair, rate in rates.items()
+        if rate < fastest
+    ]
+    busy = {name: one.busy_seconds for name, one in statuses.items() if one.busy_seconds}
+    for twin, start, stop in outages:
+        incidents.append(
+            _make_incident("outage" if stop < math.inf else "leave", start, stop, twin=twin)
+        )
+        if twin in busy and start:  # until a site is found absent, it is waited for like a slow one
+            factor, silent = (
+                _bound(outline.absent_after / busy[twin]),
+                max(0.0, start - outline.absent_after),
+            )
+            incidents.append(
+                _make_incident("slow_scanner", silent, start, twin=twin, factor=factor)
+            )
+    vacant = sorted(outline.receivers.keys() - busy.keys() - {CLOUD, *(o.twin for o in outages)})
+    incidents += [_make_incident("leave", 0.0, math.inf, twin=twin) for twin in vacant]
+    # The rates include the latency, and a live sender never gives up.
+    links = {"latency": 0.0, "bandwidth": float(round(fastest)), "timeout": MAX_DELAY}
+    return {"links": links, "incidents": incidents}
+
+
+def _find_pair_rates(
+    statuses: Mapping[str, TwinStatus], absent: Set[str]
+) -> dict[tuple[str, str], float]:
+    """Return the bytes per second of the slower direction of each link.
+
+    The partners of a twin share its uplink, so each gets more while others are `absent`.
+    """
+    rates: dict[tuple[str, str], float] = {}
+    for sender, status in statuses.items():
+        gain = len(status.rates) / max(1, len(status.rates.keys() - absent))
+        for receiver, rate in status.rates.items():
+            pair = min(sender, receiver), max(sender, receiver)
+            if rate and receiver in statuses and receiver != sender:
+                rates[pair] = min(rates.get(pair, math.inf), gain * rate)
     return rates
 
 
-def _list_outages(folder: Path) -> Iterator[dict[str, Any]]:
+def _list_outages(folder: Path) -> list[_Outage]:
     began: dict[str, float] = {}
+    outages = []
     for _, event in record.read_events(folder / record.EVENTS_FILE):
         if isinstance(event, events.IncidentBegan):
-            began[event.twin] = event.t
+            began[event.twin] = round(event.t, 1)
         elif isinstance(event, events.IncidentEnded) and event.twin in began:
-            yield {
-                "kind": "outage",
-                "twin": event.twin,
-                "at": round(began.pop(event.twin), 1),
-                "until": round(event.t, 1),
-            }
-    yield from ({"kind": "leave", "twin": name, "at": round(at, 1)} for name, at in began.items())
+            outages.append(_Outage(event.twin, began.pop(event.twin), round(event.t + 0.1, 1)))
+    return outages + [_Outage(twin, start, math.inf) for twin, start in began.items()]
+
+
+def _make_incident(kind: str, start: float, stop: float, **keys: Any) -> dict[str, Any]:
+    return {"kind": kind, **keys, "at": round(start, 1)} | (
+        {"until": stop} if stop < math.inf else {}
+    )
+
+
+def _bound(factor: float) -> float:
+    return round(min(max(factor, 1.0), MAX_FACTOR), 3)

@@ -47,6 +47,11 @@ class Outline(Record):
     start_with: Count | None
 
     @property
+    def absent_after(self) -> float:
+        """Seconds without a status after which a site is absent: one deadline, within bounds."""
+        return min(max(self.deadline, 2.0), 60.0)
+
+    @property
     def message_bytes(self) -> int:
         """Upper bound for a message: 8 bytes per value, with header, signatures and encryption."""
         return 8 * self.shared + (1 << 16)

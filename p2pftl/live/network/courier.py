@@ -50,8 +50,9 @@ class Courier:
             lambda: asyncio.Semaphore(MAX_UPLOADS_PER_SITE)
         )
         self._piece_bytes: dict[str, int] = defaultdict(lambda: FIRST_PIECE_BYTES)
-        self._bytes: Counter[tuple[str, str]] = Counter()
-        self._seconds: dict[tuple[str, str], float] = defaultdict(float)
+        # bytes and seconds by pair, and by whether all members were present
+        self._bytes: Counter[tuple[str, str, bool]] = Counter()
+        self._seconds: dict[tuple[str, str, bool], float] = defaultdict(float)
 
     def connect_members(self) -> None:
         """Keep in touch with exactly the current members, and send what is in the outbox."""
@@ -77,9 +78,12 @@ class Courier:
             self._senders[message.pair] = self._tasks.create_task(self._send_all(message.pair))
 
     def measure_rates(self, sender: str) -> dict[str, float]:
-        """Return the bytes per second of a twin's undisturbed transfers, by receiver."""
-        pairs = [pair for pair in self._bytes if pair[1] == sender and self._seconds[pair]]
-        return {pair[0]: float(round(self._bytes[pair] / self._seconds[pair])) for pair in pairs}
+        """Return the bytes per second of a twin's unbroken transfers, by receiver.
+
+        Partners share an uplink, so transfers while a site was absent count only if no others do.
+        """
+        keys = sorted(key for key, seconds in self._seconds.items() if key[1] == sender and seconds)
+        return {key[0]: float(round(self._bytes[key] / self._seconds[key])) for key in keys}
 
     async def swap_with_all(self) -> None:
         """Swap statuses once with every member that listens."""
@@ -181,8 +185,12 @@ class Courier:
                 self._piece_bytes[site] = max(FIRST_PIECE_BYTES, min(grown, MAX_PIECE_BYTES))
             asks, offset = False, held
         if failed_at is None:
-            self._bytes[message.pair] += size
-            self._seconds[message.pair] += time.monotonic() - started
+            key = (
+                *message.pair,
+                all(map(self.station.board.is_present, self.station.members.cards)),
+            )
+            self._bytes[key] += size
+            self._seconds[key] += time.monotonic() - started
 
     async def _collect_forever(self, remote: Remote) -> None:
         while True:

@@ -28,7 +28,6 @@ from p2pftl.live.node.presence import Presence
 INBOX_FOLDER = "inbox"
 STATUSES_FILE = "statuses.json"
 TICK_SECONDS = 0.5
-ABSENT_AFTER = 2.0, 60.0  # one deadline, but within these bounds, s
 LAST_SWAP_SECONDS = 3.0
 T = TypeVar("T")
 
@@ -55,8 +54,7 @@ class Node:
 
     def __post_init__(self) -> None:
         name, size = self.site.config.name, self.outline.message_bytes
-        absent_after = min(max(self.outline.deadline, ABSENT_AFTER[0]), ABSENT_AFTER[1])
-        key = self.site.keys.signing
+        key, absent_after = self.site.keys.signing, self.outline.absent_after
         self.board = StatusBoard(name, key, self.members, absent_after, self._describe_twins)
         self.presence = Presence(self.board, self.outline)
         inbox, self._outbox = (Spool(self.folder / f, size) for f in (INBOX_FOLDER, OUTBOX_FOLDER))
