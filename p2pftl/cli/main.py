@@ -620,10 +620,11 @@ def _log_unexpected_error(error: Exception) -> str:
     return f"unexpected {type(error).__name__}: {log_hint}; please report it"
 
 
-def _format_traceback(error: BaseException) -> list[str]:
+def _format_traceback(error: BaseException, later: tuple[BaseException, ...] = ()) -> list[str]:
     """Return the traceback of an error and its causes, without their messages."""
-    cause = error.__cause__ or error.__context__
-    lines = [*_format_traceback(cause), "\nthen\n"] if cause else []
+    cause, later = error.__cause__ or error.__context__, (*later, error)
+    # Ray has `raise e from e`.
+    lines = [*_format_traceback(cause, later), "\nthen\n"] if cause and cause not in later else []
     return [
         *lines,
         *traceback.format_tb(error.__traceback__),

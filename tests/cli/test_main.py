@@ -213,6 +213,9 @@ def fail(how: str) -> int:
     """Fail in a chosen way."""
     if how.isdecimal():
         return int(how)
+    if how == "circle":
+        error = ValueError("PATIENT NAME")
+        raise error from error
     raise {
         "scenario": ScenarioError(
             "E109", "rouds: unknown\nkey", where="a.yaml:1:1", fix="did you mean rounds?"
@@ -245,12 +248,13 @@ def test_every_ending_has_its_exit_code_and_one_line(how: str, code: int, says: 
     assert (result.exit_code, result.stderr.strip()) == (code, says)
 
 
+@pytest.mark.parametrize("how", ["patient", "circle"])
 def test_a_surprise_is_one_line_and_a_log_without_what_it_said(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr("tempfile.tempdir", None)
-    result = CliRunner().invoke(fails, ["fail", "patient"])
+    result = CliRunner().invoke(fails, ["fail", how])
     assert result.exit_code == 1
     assert re.fullmatch(r"unexpected ValueError: log at \S+\.log; .*\n", result.stderr)
     (log,) = tmp_path.glob("*.log")
