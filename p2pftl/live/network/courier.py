@@ -11,6 +11,7 @@ from http import HTTPStatus
 from typing import BinaryIO
 
 from p2pftl.live.membership.cards import Card
+from p2pftl.live.membership.records import Signed
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import MessageId, QuotaExceeded, Spool
 from p2pftl.live.network.station import MAX_PIECE_BYTES, STALL_SECONDS, Signal, Station
@@ -122,9 +123,13 @@ class Courier:
         try:
             body = await remote.call("POST", "/status", seconds, MAX_SWAP_BYTES, data=request)
             reply = Swap.model_validate_json(body)
-        except (RequestFailed, ValueError) as error:
-            is_ours = isinstance(error, RequestFailed)
-            self.problems[site] = str(error) if is_ours else "its reply is malformed"
+        except RequestFailed as error:
+            self.problems[site] = str(error)
+            with suppress(ValueError):  # the list from which this site was removed
+                board.members.update(Signed.model_validate_json(error.body))
+            return 0
+        except ValueError:
+            self.problems[site] = "its reply is malformed"
             return 0
         self.problems[site] = ""
         board.take_swap(reply)

@@ -52,6 +52,8 @@ class Gateway:
         self._tls = make_tls_context(station.identity, own, is_server=True)
         self._swapping: set[str] = set()
         self._patrol: asyncio.TimerHandle | None = None
+        self._trusted: set[bytes] = set()
+        self._removals: dict[bytes, str] = {}  # by certificate: the member list that dropped it
         app = web.Application(middlewares=[self._admit])
         for method, path, handler in (
             ("PUT", "/messages/{id}", self._put_piece),
@@ -107,8 +109,11 @@ class Gateway:
 
     def trust_members(self) -> None:
         """Let new members pass the handshake. Removed ones are refused with each request."""
-        cards = self.station.members.cards.values()
-        self._tls.load_verify_locations(cadata=b"".join(card.certificate for card in cards))
+        members = self.station.members
+        trusted = {card.certificate for card in members.cards.values()}
+        self._removals |= dict.fromkeys(self._trusted - trusted, members.signed.model_dump_json())
+        self._trusted = trusted
+        self._tls.load_verify_locations(cadata=b"".join(trusted))
 
     def _limit_connections(self) -> None:
         """Close the oldest connections of each site that has too many, now and periodically."""
@@ -125,13 +130,12 @@ class Gateway:
                 transport.abort()
 
     def _identify(self, transport: asyncio.Transport | None) -> Card | None:
-        tls = transport.get_extra_info("ssl_object") if transport else None
-        return self.station.members.identify(tls.getpeercert(binary_form=True) if tls else None)
+        return self.station.members.identify(_get_certificate(transport))
 
     def _get_caller(self, request: web.Request) -> Card:
         card = self._identify(request.transport)
-        if card is None:
-            raise web.HTTPForbidden
+        if card is None:  # a removed site gets the organiser's word for it, and no later list
+            raise web.HTTPForbidden(text=self._removals.get(_get_certificate(request.transport)))
         return card
 
     @web.middleware
@@ -244,6 +248,11 @@ class Gateway:
 
 async def _refuse(request: web.Request) -> web.StreamResponse:
     raise web.HTTPNotFound
+
+
+def _get_certificate(transport: asyncio.Transport | None) -> bytes:
+    tls = transport.get_extra_info("ssl_object") if transport else None
+    return tls.getpeercert(binary_form=True) if tls else b""
 
 
 def _parse_id(request: web.Request) -> MessageId:

@@ -16,10 +16,10 @@ from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.membership.records import RELEASE, format_fingerprint
 from p2pftl.live.network.station import FEDERATION_HEADER, STALL_SECONDS, describe_federation
+from p2pftl.live.network.status import MAX_SWAP_BYTES
 
 _NOT_A_MEMBER = "it does not accept this site, which was removed or is not confirmed there yet"
 _REFUSALS: dict[int, str] = {
-    HTTPStatus.FORBIDDEN: _NOT_A_MEMBER,
     HTTPStatus.TOO_MANY_REQUESTS: "its inbox is full",
     HTTPStatus.INSUFFICIENT_STORAGE: "its disk is full",
 }
@@ -30,11 +30,12 @@ class RequestFailed(Exception):
 
     Attributes:
         status: HTTP status of the reply, 0 without one
+        body: of a reply that refuses this site as no member
     """
 
-    def __init__(self, reason: str, status: int = 0) -> None:
+    def __init__(self, reason: str, status: int = 0, body: bytes = b"") -> None:
         super().__init__(reason)
-        self.status = status
+        self.status, self.body = status, body
 
 
 class Remote:
@@ -77,6 +78,9 @@ class Remote:
             async with self._session.request(
                 method, f"{self.card.url}{path}", timeout=timeout, allow_redirects=False, **options
             ) as reply:
+                if reply.status == HTTPStatus.FORBIDDEN:
+                    body = await _read_body(reply, MAX_SWAP_BYTES)
+                    raise RequestFailed(_NOT_A_MEMBER, reply.status, body)
                 if reply.status not in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT):
                     raise RequestFailed(self._explain_reply(reply), reply.status)
                 yield reply
@@ -87,13 +91,8 @@ class Remote:
         self, method: str, path: str, seconds: float, limit: int, **options: Any
     ) -> bytes:
         """Send a request as `open` does, and return a reply of at most `limit` bytes."""
-        body = bytearray()
         async with self.open(method, path, seconds, **options) as reply:
-            async for piece in reply.content.iter_any():
-                body += piece
-                if len(body) > limit:
-                    raise RequestFailed("its reply is too long")
-        return bytes(body)
+            return await _read_body(reply, limit)
 
     def _explain_reply(self, reply: aiohttp.ClientResponse) -> str:
         theirs = reply.headers.get(FEDERATION_HEADER, "")
@@ -104,6 +103,15 @@ class Remote:
             return f"it runs p2pftl {match[1]}, and this site {RELEASE}; install the same version"
         other, own = map(format_fingerprint, (bytes.fromhex(match[2]), self._fingerprint))
         return f"it runs the federation {other}, and this site {own}; use the same file"
+
+
+async def _read_body(reply: aiohttp.ClientResponse, limit: int) -> bytes:
+    body = bytearray()
+    async for piece in reply.content.iter_any():
+        body += piece
+        if len(body) > limit:
+            raise RequestFailed("its reply is too long")
+    return bytes(body)
 
 
 def _explain_error(error: Exception) -> str:
