@@ -158,6 +158,7 @@ class _SiteRun:
         self._last_status: object = None
         self._saved_models: set[str] = set()
         self._saved_at, self._has_report, self._is_over = -math.inf, False, False
+        self._was_cut_off = False
 
     def run(self, interrupts: InterruptHandler) -> PassOutcome:
         """Run the node until nobody needs it, the federation ends, or a signal comes."""
@@ -197,6 +198,7 @@ class _SiteRun:
 
     async def _tick(self) -> None:
         node = self.node
+        self._report_connection()
         self._mirror.update()
         await self._save_results()
         unfinished = node.presence.list_unfinished()
@@ -208,6 +210,20 @@ class _SiteRun:
             self.view.show_status(waiting)
         if time.monotonic() - self._saved_at >= SAVE_SECONDS:
             self._save_state()
+
+    def _report_connection(self) -> None:
+        """Say once that this site reaches no other, and once that this is over."""
+        node, problems = self.node, self.node.courier.problems
+        is_cut_off = node.courier.is_cut_off and bool(problems) and all(problems.values())
+        if is_cut_off == self._was_cut_off or not node.started.is_set() or node.board.leaving:
+            return
+        self._was_cut_off = is_cut_off
+        if is_cut_off:
+            causes = ", ".join(f"{site} ({text})" for site, text in sorted(problems.items()))
+            text = f"this site is cut off and keeps trying: it cannot reach {causes}"
+            node.record(events.Notice(t=node.clock(), text=text, tone="bad"))
+        else:
+            node.record(events.Notice(t=node.clock(), text="this site is back", tone="good"))
 
     def _may_leave(self, unfinished: Sequence[str]) -> bool:
         """Return whether no member can need this node any more."""

@@ -55,6 +55,12 @@ class Courier:
         self._bytes: Counter[tuple[str, str, bool]] = Counter()
         self._seconds: dict[tuple[str, str, bool], float] = defaultdict(float)
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether no site answers or calls; this shows before any of them counts as absent."""
+        board = self.station.board
+        return bool(self._remotes) and time.monotonic() - board.swapped_at > board.absent_after / 2
+
     def connect_members(self) -> None:
         """Keep in touch with exactly the current members, and send what is in the outbox."""
         station = self.station

@@ -116,6 +116,7 @@ class StatusBoard:
     Attributes:
         leaving: see `SiteStatus`
         earlier: newest status that an earlier process of this site signed, None if none is known
+        swapped_at: monotonic time of the last swap with any site
     """
 
     def __init__(
@@ -132,6 +133,7 @@ class StatusBoard:
         self._entries: dict[str, _Entry] = {}
         self.leaving = False
         self.earlier: SiteStatus | None = None
+        self.swapped_at = time.monotonic()
 
     def get_status(self, site: str) -> SiteStatus | None:
         """Return the newest status of a member, None if there is none."""
@@ -179,6 +181,7 @@ class StatusBoard:
 
     def take_swap(self, swap: Swap) -> None:
         """Keep the newer statuses and the newer member list; ignore whatever is invalid."""
+        self.swapped_at = time.monotonic()
         if swap.members:
             self.members.update(swap.members)
         for site, relayed in swap.statuses.items():

@@ -174,7 +174,8 @@ class Driver:
         if self._completed >= presence.outline.rounds or presence.has_company(self.name):
             return True
         if self.state != "alone":
-            self._tell(f"{self.name} waits: none of its partners is present")
+            if not self.node.courier.is_cut_off:  # else the node names the cause
+                self._tell(f"{self.name} waits: none of its partners is present")
             self._set_state("alone")
         return False
 
