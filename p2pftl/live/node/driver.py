@@ -98,15 +98,20 @@ class Driver:
         self._order = count()
         self._held: set[MessageId] = set()  # in the twin's mailbox, and so still on disk
         self._known_seats: object = None
+        self._known_steps = 0
 
     def describe(self) -> TwinStatus:
         """Return the status of the twin."""
-        return self.tally.make_status(
+        status = self.tally.make_status(
             state=self.state,
             incarnation=self._incarnation,
             busy_seconds=round(self._busy_seconds / max(self._trainings, 1), 3),
             rates=self.node.courier.measure_rates(self.name),
         )
+        # The other sites keep only the newest status, and a restored site depends on these.
+        earlier, keys = self._recall_earlier(), ("incarnation", "steps", "epsilon")
+        highest = {key: max(getattr(status, key), getattr(earlier, key)) for key in keys}
+        return status.model_copy(update=highest)
 
     def deliver(self, message: MessageId) -> None:
         """Queue a message that is complete in the inbox."""
@@ -137,8 +142,8 @@ class Driver:
         self._set_state("ready")
         await node.started.wait()
         self._incarnation = await self._wait_for_disk(self._raise_incarnation)
-        await self.host.call("restore", self._incarnation, self._recall_earlier().steps)
-        self._queue, self._held, self._known_seats = [], set(), None
+        await self.host.call("restore", self._incarnation)
+        self._queue, self._held, self._known_seats, self._known_steps = [], set(), None, 0
         self._push(node.clock(), io.Start())
         # Before the first round starts, so that the twin joins the round of its partners.
         for message in node.station.inbox.list_messages():
@@ -154,6 +159,7 @@ class Driver:
     async def _take_input(self) -> tuple[float, io.Input | Arrival]:
         while True:
             await self._follow_members()
+            await self._follow_earlier_starts()
             now = self.node.clock()
             if self._queue and self._queue[0][0] <= now:
                 at, _, event = heapq.heappop(self._queue)
@@ -181,12 +187,18 @@ class Driver:
 
     async def _follow_members(self) -> None:
         members = self.node.station.members
-        if self._recall_earlier().incarnation >= self._incarnation:
-            raise _Superseded
         if (seats := members.seats) != self._known_seats:
             ceilings = {name: seat.max_samples for name, seat in seats.items()}
             await self.host.call("set_members", members.make_key_ring(), ceilings)
             self._known_seats = seats
+
+    async def _follow_earlier_starts(self) -> None:
+        """Learn what a backup lacks; the other sites may tell it only after the start."""
+        while (steps := self._recall_earlier().steps) > self._known_steps:
+            await self.host.call("charge_earlier", steps)
+            self._known_steps = steps
+        if self._recall_earlier().incarnation >= self._incarnation:
+            raise _Superseded
 
     async def _handle(self, at: float, event: io.Input | Arrival) -> Step:
         presence, began = self.node.presence, time.monotonic()

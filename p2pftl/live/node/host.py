@@ -100,15 +100,22 @@ class Host:
         settings = replace(self.peer.settings, max_samples=max_samples)
         self.peer.settings = self.peer.endpoint.settings = settings
 
-    def restore(self, incarnation: int, least_steps: int) -> None:
-        """Continue from the saved state, having spent at least `least_steps` steps of DP-SGD."""
+    def restore(self, incarnation: int) -> None:
+        """Continue from the saved state."""
         peer = self.peer
-        if isinstance(peer, Twin) and peer.privacy and least_steps > peer.privacy.steps:
-            peer.privacy.restore(least_steps, crashes=1)  # that status may be one round old
         if self._store.has_state(self.name):
             peer.restore(self._store.load(self.name), incarnation)
         elif incarnation > 1:
             peer.restore(bytes(peer.snapshot()), incarnation)
+        self._earlier_steps = peer.privacy.steps if isinstance(peer, Twin) and peer.privacy else 0
+
+    def charge_earlier(self, steps: int) -> None:
+        """Count the steps of DP-SGD that a status of an earlier start shows, and a backup lacks."""
+        if isinstance(self.peer, Twin) and (privacy := self.peer.privacy):
+            # That status may be one round old.
+            missing = max(0, steps + privacy.steps_per_crash - self._earlier_steps)
+            privacy.steps += missing
+            self._earlier_steps += missing
 
     def train(self) -> None:
         """Compute the local training; `handle` may run in another thread meanwhile."""
