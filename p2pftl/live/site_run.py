@@ -188,6 +188,10 @@ class _SiteRun:
         code, wall = 0, self.results.journal.wall_seconds
         if outcome.error and not (self.plan and self.node.started.is_set()):
             raise outcome.error
+        if outcome.error and self._is_removed:  # one line says it all
+            self.admission.consent.refresh(self.node.members)
+            write_results(self.folder, outcome, None, self.executor, wall)
+            raise outcome.error
         if self.plan:
             code = finish_run(self.folder, outcome, None, self.executor, wall, "")
         if self._saved_models and self.plan and self.plan.whole.scenario.models != "none":
@@ -196,8 +200,14 @@ class _SiteRun:
             (self.folder / FINISHED_FILE).touch()
         return code
 
+    @property
+    def _is_removed(self) -> bool:
+        return self.node.site.config.name not in self.node.members.cards
+
     async def _tick(self) -> None:
         node = self.node
+        if self._is_removed:  # the node is about to end
+            return
         self._report_connection()
         self._mirror.update()
         await self._save_results()
