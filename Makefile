@@ -39,8 +39,8 @@ test-all: $(VENV)/docs-ready seeds-quick
 	$(BIN)/python -m pytest -m 'not live'
 
 test-live:
-	@test "$$(id -u)" = 0 && (for tool in ip nft tc tinyproxy; do command -v $$tool || exit; done) >/dev/null \
-		|| { echo "make test-live needs root and the Debian packages iproute2, nftables and tinyproxy-bin" >&2; exit 1; }
+	@test "$$(id -u)" = 0 && (for tool in faketime ip nft tc tinyproxy; do command -v $$tool || exit; done) >/dev/null \
+		|| { echo "make test-live needs root and the Debian packages faketime, iproute2, nftables and tinyproxy-bin" >&2; exit 1; }
 	@$(MAKE) --no-print-directory --silent $(DEV)
 	$(BIN)/python -m pytest -m live
 

@@ -1,0 +1,24 @@
+"""Run a site's node without its twins, so that a test can put any file into its outbox."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+from p2pftl.live.admission import admit
+from p2pftl.live.membership.site import open_site
+from p2pftl.live.node.driver import RunClock
+from p2pftl.live.node.node import Node
+
+
+def main(fingerprint: str, message_bytes: str) -> None:
+    admission = admit(open_site(Path("site")), Path("lung.federation"), lambda _: fingerprint)
+    outline = admission.file.terms.outline.model_copy(update={"shared": int(message_bytes) // 4})
+    node = Node(admission.site, outline, admission.members, admission.folder, {}, RunClock(), print)
+    node.station.deliver = print
+    asyncio.run(node.run(lambda _: asyncio.Event().wait()))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
