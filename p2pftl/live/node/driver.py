@@ -213,11 +213,21 @@ class Driver:
             self.node.courier.send(message)
         for timer in step.timers:
             self._push(timer.at, timer.event)
+        if step.is_behind:
+            self._end_pause()
         self._release_messages(event, step)
         for one in step.events:
             self._record(one)
         self._update_state(event, step)
         return step
+
+    def _end_pause(self) -> None:
+        """Start the next round now: with `live.round_seconds` a late twin would stay late."""
+        now = self.node.clock()
+        self._queue = sorted(
+            (min(at, now) if isinstance(event, io.RoundDue) else at, order, event)
+            for at, order, event in self._queue
+        )
 
     def _release_messages(self, event: io.Input | Arrival, step: Step) -> None:
         """Remove the files that the saved state covers; the others are read again after a crash."""

@@ -56,6 +56,7 @@ class Step:
     Attributes:
         sent: messages that are in the outbox now
         held: sender and number of the received messages that are not merged yet
+        is_behind: whether, in lockstep, another twin has begun a round that this one has not
     """
 
     events: list[events.Event] = field(default_factory=list)
@@ -64,6 +65,7 @@ class Step:
     training: io.StartTraining | None = None
     held: frozenset[tuple[str, int]] = frozenset()
     completed: int = 0
+    is_behind: bool = False
 
 
 class Host:
@@ -153,6 +155,8 @@ class Host:
             self._writes.append(partial(self._store.save, self.name, peer.snapshot()))
         headers = [update.header for update in peer.mailbox.waiting]
         step.held = frozenset((h.sender, number_message(h.incarnation, h.seq)) for h in headers)
+        if isinstance(peer, Twin) and peer.settings.pace.lockstep and not peer.current_round:
+            step.is_behind = peer.endpoint.signer.proofs.highest >= peer.completed
         step.completed, self._step = peer.completed, step
         return self.flush()
 
