@@ -308,6 +308,8 @@ class Driver:
 
     def _record(self, event: events.Event) -> None:
         self.tally(event)
+        if isinstance(event, events.PrivacySpent):  # after a restore, only the others know it
+            self.node.courier.urgent.notify()
         self.node.record(event)
 
     def _tell(self, text: str, tone: Any = "warn") -> None:
