@@ -11,6 +11,7 @@ from typing import Any
 
 import psutil
 import ray
+from ray._private import ray_constants
 
 from p2pftl import codes
 from p2pftl.cpu_count import count_usable_cores
@@ -136,7 +137,8 @@ class RayCluster:
         self.folder = create_private_folder()
         _used_folders.append(self.folder)
         provide_ray_token()
-        with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder)):
+        folder = str(self.folder)
+        with set_environment(TMPDIR=folder, RAY_TMPDIR=folder), _listen_on_loopback():
             dashboard = _init_ray(
                 address="local",
                 include_dashboard=True,
@@ -157,6 +159,20 @@ class RayCluster:
                 for process in processes.find_descendants()
                 if process not in self._other_processes
             ]
+
+
+@contextlib.contextmanager
+def _listen_on_loopback() -> Iterator[None]:
+    """Make a cluster that starts in this block unreachable from other machines.
+
+    Ray replaces a loopback address by the machine's own unless clusters are turned off.
+    """
+    before, ray_constants.ENABLE_RAY_CLUSTER = ray_constants.ENABLE_RAY_CLUSTER, False
+    try:
+        with set_environment(**{ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR: "0"}):
+            yield
+    finally:
+        ray_constants.ENABLE_RAY_CLUSTER = before
 
 
 def _init_ray(**options: Any) -> str:
