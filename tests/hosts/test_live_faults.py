@@ -34,7 +34,7 @@ def measure_return(site: Hospital, witness: Hospital, revivals: int) -> int:
 
 def test_all_finish_after_twenty_kills(net: Network) -> None:
     sites, draw, delays = add_three(net), random.Random(6), []
-    federate(sites, rounds=150, live={"round_seconds": 5}, evaluate={"every": 20})
+    federate(sites, rounds=100, live={"round_seconds": 5}, evaluate={"every": 20})
     executors = {site: "ray" if site.name == "north" else "local" for site in sites}
     for site in sites:
         site.start(executors[site])

@@ -27,8 +27,12 @@ from tests.runs import write_scenario
 
 pytestmark = pytest.mark.live
 
-# faketime 0.9.10 breaks clock_nanosleep, and so time.sleep.
-SLEEP = "import select, time; time.sleep = lambda seconds: select.select([], [], [], seconds)"
+# faketime 0.9.10 breaks time.sleep and Ray's actors. These get all times from the node anyway.
+MEND_FAKETIME = """
+import os, select, time
+if os.environ.pop("LD_PRELOAD", None):
+    time.sleep = lambda seconds: select.select([], [], [], seconds)
+"""
 FETCH = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 
 
@@ -62,7 +66,8 @@ def test_sites_behind_firewalls_and_with_wrong_clocks_get_the_simulators_models(
     west.host.allow_outbound_only_to(proxy.address, 3128)
     for site, offset in (south, "+1h"), (west, "-24h"):
         site.host.drop_inbound()
-        (site.home / "sitecustomize.py").write_text(SLEEP)
+        site.host.configure("mount -t tmpfs none /dev/shm")  # faketime names files by its pid
+        (site.home / "sitecustomize.py").write_text(MEND_FAKETIME)
         site.prefix = ["env", f"PYTHONPATH={site.home}:{ROOT}"]
         site.prefix += ["faketime", "-m", "--exclude-monotonic", "-f", offset]
     changes = {"rounds": 8, "pace": {"use": "synchronous", "deadline": 60}}
@@ -70,8 +75,10 @@ def test_sites_behind_firewalls_and_with_wrong_clocks_get_the_simulators_models(
     federate(sites, **changes)
     for site in sites:
         site.start(executor=None)
-        wait_until(partial(site.grep, "importing torch|^E"))  # Ray gives up on a busy machine
-    west.reach(1)
+        wait_until(
+            partial(site.grep, "importing torch|^E")
+        )  # three at once can be too slow for Ray
+    west.reach(2)
 
     sockets = {site.name: site.host.listening_sockets() for site in sites}
     exposed = {
@@ -80,7 +87,7 @@ def test_sites_behind_firewalls_and_with_wrong_clocks_get_the_simulators_models(
         for one in own
         if not is_loopback(one)
     }
-    assert exposed == {("north", str(PORT))}
+    assert exposed == {("north", str(PORT))}, sockets
     status = west.type("site", "status")
     for site in sites:
         assert re.search(rf"^{site.name} .* {site.twin} +(training|waiting) ", status, re.M), status
