@@ -78,6 +78,7 @@ def test_all_finish_after_an_outage_and_the_loss_of_the_cloud_and_a_relay(net: N
     assert others - others_before >= 10
     assert back - others <= 3
     assert len(lonely.grep(r"cut off.* a \(.* b \(")) == len(lonely.grep("site is back")) == 1
+    assert len(lonely.grep("cannot reach|is absent|waits")) == 1
     assert len(witness.grep("ct-03 .*absent")) == len(witness.grep("ct-03 is back")) == 1
     cloud.node.kill()
     witness.reach(witness.round + 2)

@@ -110,6 +110,8 @@ class Mirror:
             if name in self._absent:
                 text = f"{name} is back" if board.is_present(site) else f"{name} has finished"
                 yield events.IncidentEnded(t=t, twin=name, kind=OUTAGE, text=text)
+        elif self.node.courier.is_cut_off:  # then it cannot tell, and the node says so
+            return
         elif name not in self._absent and status and t - self._since > board.absent_after:
             text = f"{name} at {site} is absent: {self.explain_absence(site)}"
             yield events.IncidentBegan(t=t, twin=name, kind=OUTAGE, text=text)
@@ -156,7 +158,8 @@ class Mirror:
     def _list_link_problems(self, t: float) -> Iterator[events.Event]:
         """Name each lasting failure to reach a site, unless an absent twin has explained it."""
         node = self.node
-        failing = {site: text for site, text in node.courier.problems.items() if text}
+        problems = {} if node.courier.is_cut_off else node.courier.problems
+        failing = {site: text for site, text in problems.items() if text}
         self._told -= self._failing_since.keys() - failing.keys()
         self._failing_since = {site: self._failing_since.get(site, t) for site in failing}
         for site, since in self._failing_since.items():
