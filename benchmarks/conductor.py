@@ -44,7 +44,6 @@ from p2pftl.results.summary import RunSummary
 from p2pftl.rng import make_generator
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
-from p2pftl.simulation.event_queue import Participant
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.codecs import Dense

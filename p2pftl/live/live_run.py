@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -67,14 +68,17 @@ def open_hosts(
             pool.shutdown(wait=False, cancel_futures=True)
         return
     view.show_status("starting Ray")
+    # Else Ray listens on all interfaces. It reads this when it is imported, and on any system.
+    os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
     from p2pftl.simulation.ray.cluster import RayCluster
 
     cluster = RayCluster(None, "p2pftl")
     try:
         with interrupts.delay_interrupts():
             cluster.connect()
-        from p2pftl.live.node.ray_host import RayHost
+        from p2pftl.live.node.ray_host import RayHost, check_loopback
 
+        check_loopback()
         if cluster.dashboard:
             view.show_dashboard_url(cluster.dashboard)
         yield Hosts({name: RayHost(name) for name in names}, cluster.dashboard)

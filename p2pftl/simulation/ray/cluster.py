@@ -11,7 +11,6 @@ from typing import Any
 
 import psutil
 import ray
-from ray._private import ray_constants
 
 from p2pftl import codes
 from p2pftl.cpu_count import count_usable_cores
@@ -101,7 +100,11 @@ class RayCluster:
                     fix="run this on a machine of the cluster, or join it first:"
                     f" ray start --address={self.address}",
                 ) from error
-            problem = f"no Ray cluster at {self.address or 'this machine'} ({type(error).__name__})"
+            if self.address is None:
+                problem = f"Ray did not start ({type(error).__name__}); is this machine overloaded?"
+                fix = "try again, or use --executor local"
+                raise UsageError(codes.NO_RAY_CLUSTER, problem, fix=fix) from error
+            problem = f"no Ray cluster at {self.address} ({type(error).__name__})"
             raise UsageError(
                 codes.NO_RAY_CLUSTER, problem, fix="check --address, or use --executor local"
             ) from error
@@ -137,8 +140,7 @@ class RayCluster:
         self.folder = create_private_folder()
         _used_folders.append(self.folder)
         provide_ray_token()
-        folder = str(self.folder)
-        with set_environment(TMPDIR=folder, RAY_TMPDIR=folder), _listen_on_loopback():
+        with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder)):
             dashboard = _init_ray(
                 address="local",
                 include_dashboard=True,
@@ -159,20 +161,6 @@ class RayCluster:
                 for process in processes.find_descendants()
                 if process not in self._other_processes
             ]
-
-
-@contextlib.contextmanager
-def _listen_on_loopback() -> Iterator[None]:
-    """Make a cluster that starts in this block unreachable from other machines.
-
-    Ray replaces a loopback address by the machine's own unless clusters are turned off.
-    """
-    before, ray_constants.ENABLE_RAY_CLUSTER = ray_constants.ENABLE_RAY_CLUSTER, False
-    try:
-        with set_environment(**{ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR: "0"}):
-            yield
-    finally:
-        ray_constants.ENABLE_RAY_CLUSTER = before
 
 
 def _init_ray(**options: Any) -> str:
