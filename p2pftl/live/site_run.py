@@ -196,7 +196,8 @@ class _SiteRun:
             code = finish_run(self.folder, outcome, None, self.executor, wall, "")
         if self._saved_models and self.plan and self.plan.whole.scenario.models != "none":
             print_text(f"models {self.folder / 'models'}")
-        if self._is_over:
+        has_ended = get_today() > self.admission.file.terms.ends
+        if self._is_over and (has_ended or not self.node.presence.list_unfinished()):
             (self.folder / FINISHED_FILE).touch()
         return code
 
@@ -209,8 +210,8 @@ class _SiteRun:
         if self._is_removed:  # the node is about to end
             return
         self._report_connection()
-        self._mirror.update()
         await self._save_results()
+        self._mirror.update()  # nothing is awaited from here on, so the report has what decides
         unfinished = node.presence.list_unfinished()
         if self._has_report and not unfinished and not node.board.leaving:
             node.board.leaving = True
@@ -258,6 +259,7 @@ class _SiteRun:
             if self._has_report or self._saved_models != self.node.site.config.twins.keys():
                 return
             if self._saved_models and self.node.presence.list_unfinished():
+                self._mirror.update()
                 wall = self.results.journal.wall_seconds
                 write_results(self.folder, self._judge(None), None, self.executor, wall)
             self._has_report = True
@@ -329,7 +331,9 @@ class _SiteRun:
             )
         outcome = self.results.judge(self._has_report or self._is_over, reasons, error)
         if unfinished and outcome.ran_to_end:
-            outcome.notes.append(f"{', '.join(unfinished)} had not finished when this was written")
+            outcome.notes.append(
+                f"{', '.join(unfinished)} had not finished; run again for all scores"
+            )
         return outcome
 
     def _find_rare_members(self) -> Iterator[str]:

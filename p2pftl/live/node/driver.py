@@ -103,7 +103,7 @@ class Driver:
     def describe(self) -> TwinStatus:
         """Return the status of the twin."""
         status = self.tally.make_status(
-            state=self.state,
+            state="done" if self.tally.is_done else self.state,  # also while it starts again
             incarnation=self._incarnation,
             busy_seconds=round(self._busy_seconds / max(self._trainings, 1), 3),
             rates=self.node.courier.measure_rates(self.name),

@@ -46,9 +46,14 @@ class Tally:
             case events.PrivacySpent():
                 fields["steps"], fields["epsilon"] = event.steps, min(float(event.epsilon), 1e15)
             case events.TwinDone():
-                fields["model"] = event.model
+                fields["round"], fields["model"] = event.rounds, event.model
             case events.Scored(split="test") if self.scored_keys:
                 fields["scores"] = (*fields["scores"], self._convert_scores(event))[-KEPT_SCORES:]
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the twin has finished its rounds, in this or an earlier start."""
+        return "model" in self.fields
 
     def make_status(self, **others: Any) -> TwinStatus:
         """Return the status, with the `others` of its fields that no event gives."""
