@@ -19,6 +19,7 @@ from p2pftl.live.membership.federation_file import FederationFile, Terms, read_f
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.live.organiser import get_today
+from p2pftl.runner.run_folder import RunFolder
 
 AskConsent = Callable[[list[tuple[str, str]]], str]
 """Shows the terms, given as titles and texts, and returns the operator's fingerprint."""
@@ -36,6 +37,19 @@ class Admission:
     @property
     def folder(self) -> Path:
         return find_run_folder(self.site, self.file.terms)
+
+    def lock_folder(self) -> RunFolder:
+        """Create and lock the run folder.
+
+        Raises:
+            UsageError: E512 if the site's node is running, E510 if the folder cannot be written
+        """
+        try:
+            return RunFolder(self.folder, "", force=False, resume=True)
+        except UsageError as error:
+            is_locked = error.code == codes.FOLDER_LOCKED
+            fix = "p2pftl site status shows that node" if is_locked else "run as the site's owner"
+            raise UsageError(error.code, error.problem, where=error.where, fix=fix) from None
 
 
 def admit(site: Site, path: Path, ask: AskConsent) -> Admission:

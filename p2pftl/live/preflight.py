@@ -29,7 +29,6 @@ from p2pftl.protocol import io as protocol_io
 from p2pftl.protocol.security.key_files import KeyFolder
 from p2pftl.protocol.twin import Twin
 from p2pftl.results.formatting import format_bytes, format_seconds
-from p2pftl.runner.run_folder import RunFolder
 from p2pftl.scenario.plan import Plan
 from p2pftl.terminal_text import format_count
 
@@ -56,7 +55,7 @@ def check_site(admission: Admission) -> Iterator[Finding]:
     yield Finding("federation", f"signature, hashes, this site's keys and version {RELEASE}")
     yield Finding("disk", check_disk(admission))
     message_bytes = 4 * terms.outline.shared
-    with closing(RunFolder(admission.folder, "", force=False, resume=True)):
+    with closing(admission.lock_folder()):
         if site.config.seats:
             plan = plan_site(
                 admission.file, read_site_data(admission.file, site, admission.folder), call

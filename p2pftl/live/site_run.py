@@ -38,7 +38,7 @@ from p2pftl.report.terminal.live import choose_display
 from p2pftl.results.record import EVENTS_FILE
 from p2pftl.runner.event_sinks import OpenedSink, check_sinks
 from p2pftl.runner.run import finish_run, repeat_status, write_results
-from p2pftl.runner.run_folder import SINKS_FOLDER, RunFolder
+from p2pftl.runner.run_folder import SINKS_FOLDER
 from p2pftl.runner.run_pass import PassOutcome, create_planned_event
 from p2pftl.runner.signals import InterruptHandler, block_signals
 from p2pftl.strategies.partners import AllNeighbours
@@ -69,7 +69,7 @@ def run_site(
         print_text(f"this federation is over; its results are in {folder}")
         return repeat_status(folder) if site.config.seats else 0
     check_sinks(site.config.sinks)
-    lock, view = RunFolder(folder, "", force=False, resume=True), choose_display(quiet)
+    lock, view = admission.lock_folder(), choose_display(quiet)
     with closing(lock), InterruptHandler(time_limit) as interrupts:
         with ExitStack() as stack:
             with block_signals():
@@ -86,11 +86,11 @@ def run_site(
                         serve_metrics(port, lambda: run.network)
                     )
             outcome = run.run(interrupts)
-        return (
-            run.finish(outcome)
-            if outcome.ran_to_end
-            else interrupts.exit_code or run.finish(outcome)
-        )
+        code = run.finish(outcome)
+        if outcome.ran_to_end:
+            return code
+        print_text("the same command continues")
+        return interrupts.exit_code
 
 
 def _prepare(
@@ -192,7 +192,7 @@ class _SiteRun:
             self.admission.consent.refresh(self.node.members)
             write_results(self.folder, outcome, None, self.executor, wall)
             raise outcome.error
-        if self.plan:
+        if self.plan and self.node.started.is_set():
             code = finish_run(self.folder, outcome, None, self.executor, wall, "")
         if self._saved_models and self.plan and self.plan.whole.scenario.models != "none":
             print_text(f"models {self.folder / 'models'}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -99,6 +100,7 @@ class Driver:
         self._held: set[MessageId] = set()  # in the twin's mailbox, and so still on disk
         self._known_seats: object = None
         self._known_steps = 0
+        self._tell_alone_at = math.inf
 
     def describe(self) -> TwinStatus:
         """Return the status of the twin."""
@@ -180,9 +182,13 @@ class Driver:
         if self._completed >= presence.outline.rounds or presence.has_company(self.name):
             return True
         if self.state != "alone":
+            # Not at once: after a restart the first statuses are still on their way.
+            self._tell_alone_at = self.node.clock() + presence.outline.absent_after / 2
+            self._set_state("alone")
+        elif self.node.clock() >= self._tell_alone_at:
+            self._tell_alone_at = math.inf
             if not self.node.courier.is_cut_off:  # else the node names the cause
                 self._tell(f"{self.name} waits: none of its partners is present")
-            self._set_state("alone")
         return False
 
     async def _follow_members(self) -> None:
