@@ -9,6 +9,7 @@ from pathlib import Path
 
 from p2pftl import events
 from p2pftl.atomic_write import write_atomically
+from p2pftl.errors import CheckpointError
 from p2pftl.live.node.append_log import AppendLog
 from p2pftl.results import record
 from p2pftl.runner.event_sinks import EventSink, SinkGroup
@@ -22,7 +23,7 @@ class Journal(SinkGroup):
         earlier: the events of earlier starts, without the first and a final `RunFinished`
 
     Raises:
-        CheckpointError: E505 if the earlier events cannot be read, E509 if the disk is full
+        CheckpointError: E509 if the disk is full
     """
 
     def __init__(
@@ -30,8 +31,11 @@ class Journal(SinkGroup):
     ) -> None:
         super().__init__(sinks)
         file = folder / record.EVENTS_FILE
-        past = list(record.read_events(file))[1:] if file.exists() else []
-        past = [entry for entry in past if not isinstance(entry[1], events.RunFinished)]
+        past = []
+        with suppress(CheckpointError):  # no file yet, or a power failure has damaged its end
+            for entry in record.read_events(file):
+                if not isinstance(entry[1], events.RunPlanned | events.RunFinished):
+                    past.append(entry)  # noqa: PERF401
         self.earlier = [event for _, event in past]
         self._digest, self._log = record.EventDigest(), AppendLog(file)
         self._start = time.monotonic() - (past[-1][0] if past else 0.0)
