@@ -136,6 +136,9 @@ def _list_caveats(plan: Plan) -> list[str]:
         "scores on the site's own patients added its class prior, which is not in this file": (
             scenario.training.own_prior
         ),
+        "its epsilon is that of this site's patients; other sites keep their own account": (
+            scenario.at_site and scenario.privacy is not None
+        ),
         "the run computed in bfloat16": plan.compute.precision == "bf16",
     }
     script = describe_attacks(scenario).get("attack_script", ())
