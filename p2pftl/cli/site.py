@@ -245,8 +245,7 @@ def federate(
     from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, read_federation
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.membership.site import open_site
-    from p2pftl.live.organiser import change_members, create_federation
-    from p2pftl.scenario.load import load_scenario
+    from p2pftl.live.organiser import change_members, create_federation, load_without_data
 
     is_update = bool(update and (add or remove) and not (files or out or settings))
     if not is_update and (update or add or remove or len(files or ()) < 2):
@@ -273,7 +272,7 @@ def federate(
         return 0
     assert files is not None
     path, *cards = files
-    scenario = load_scenario(path, settings or (), skip_source_task=True)
+    scenario = load_without_data(path, settings or ())
     out = out or Path(f"{scenario.name}{FEDERATION_SUFFIX}")
     if not is_federation(out):
         problem = f"must end with {FEDERATION_SUFFIX}"

@@ -6,6 +6,7 @@ import hashlib
 import os
 import re
 from collections.abc import Sequence
+from dataclasses import MISSING, fields
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -31,9 +32,24 @@ from p2pftl.live.site_plan import (
     load_site_scenario,
 )
 from p2pftl.policy_files import CODE_FOLDER, find_policy_files
+from p2pftl.registry import find_policy, list_policies
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.parsing.overrides import apply_overrides
+from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.plan import add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_yaml
+
+
+def load_without_data(path: Path, overrides: Sequence[str]) -> Scenario:
+    """Load a scenario that need not say where the data are; for errors see `load_scenario`."""
+    document = apply_overrides(read_document(path), overrides)
+    data = document.value.get("data")
+    if isinstance(data, dict) and str(data.get("use")) in list_policies("data"):
+        for item in fields(find_policy("data", data["use"])):
+            if item.name in DATA_KEYS and item.default is MISSING:
+                data.setdefault(item.name, os.devnull)
+    return load_scenario(path, document=document, skip_source_task=True)
 
 
 def create_federation(
@@ -115,7 +131,8 @@ def get_today() -> date:
 def _localise_data(values: dict[str, Any]) -> list[str]:
     """Remove everything about the organiser's own files, and return notes on it."""
     data = values["data"]
-    ignored = [f"data.{key}" for key in (*DATA_KEYS, *SIMULATED_DATA_KEYS[1:]) if data.get(key)]
+    keys = (*DATA_KEYS, *SIMULATED_DATA_KEYS[1:])
+    ignored = [f"data.{key}" for key in keys if data.get(key) and data[key] != os.devnull]
     values["data"] = {
         key: None if key in DATA_KEYS else part
         for key, part in data.items()

@@ -226,6 +226,13 @@ def test_federate_refuses_what_cannot_run_live(
     assert read_error(federate(desk, **changes)).startswith(code)
 
 
+def test_federate_needs_no_path_to_data(desk: Path) -> None:
+    result = federate(desk, data={"use": "dicom", "classes": ["a", "b"], "size": 16})
+    assert result.exit_code == 0, result.output
+    assert "ignored" not in result.output
+    assert read_federation(desk / "lung.federation").scenario.value["data"]["path"] is None
+
+
 def test_federate_refuses_cards_that_do_not_fit(desk: Path) -> None:
     for sites in ("south west", "north south south"):
         assert read_error(federate(desk, sites=sites)).startswith(codes.INVALID_FEDERATION)
