@@ -217,9 +217,9 @@ def predict_run(folder: Path, outage: float) -> Row:
     seconds, size = 0.0, 0
     for number, name in enumerate(rates, 1):
         run, twin = find_run(folder, name), f"ct-{number:02}"
-        log = [event for _, event in read_events(run / EVENTS_FILE) if event.twin == twin]
+        own = [event for _, event in read_events(run / EVENTS_FILE) if event.twin == twin]
         first, last = (
-            next(e.t for e in log if isinstance(e, kind)) for kind in (TrainingStarted, TwinDone)
+            next(e.t for e in own if isinstance(e, kind)) for kind in (TrainingStarted, TwinDone)
         )
         seconds, size = (
             max(seconds, last - first),

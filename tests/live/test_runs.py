@@ -145,7 +145,9 @@ def test_three_sites_in_their_own_processes_end_with_all_scores(tmp_path: Path) 
             node.communicate(timeout=200)
             assert node.returncode == 0
     summaries = [json.loads(file.read_text()) for file in tmp_path.glob("*/site/*/summary.json")]
-    scores = [{n: twin["test"]["confusion"] for n, twin in s["twins"].items()} for s in summaries]
+    scores = [
+        {n: twin["test"]["confusion"] for n, twin in s["sites"]["twins"].items()} for s in summaries
+    ]
     assert scores == [scores[0]] * 3
 
 
