@@ -122,7 +122,7 @@ class RunHistory:
         scores: split -> twin -> values of the headline metric
         test_scores: key of a metric -> twin -> its values on the test set
         losses: twin -> training losses
-        shards: twin -> its first `TwinReady`, with the sizes of its data sets
+        shards: twin -> its last `TwinReady`, with the sizes of its data sets
         training_times: twin -> (start, end) of its local training, virtual seconds
         round_ends: participant -> ends of its rounds, virtual seconds
         end_times: twin -> when it finished or was lost, virtual seconds
@@ -204,7 +204,7 @@ class RunHistory:
         return ordered
 
     def _add_shard(self, event: events.TwinReady) -> None:
-        self.shards.setdefault(event.twin, event)
+        self.shards[event.twin] = event
 
     def _add_notice(self, event: events.Notice) -> None:
         self.notices.append(event)

@@ -138,6 +138,8 @@ class Host:
         elif isinstance(first, io.TrainingEnded):
             first, self._outcome = io.TrainingEnded(self._outcome), None
         peer, step, completed = self.peer, Step(), self.peer.completed
+        if isinstance(first, io.Start) and isinstance(peer, Twin) and peer.incarnation > 1:
+            step.events += _describe_again(peer, now)
         inputs: deque[io.Input] = deque([first])
         while inputs:
             for output in peer.handle(now, inputs.popleft()):
@@ -261,6 +263,16 @@ def raise_returned(result: Any) -> Any:
     if isinstance(result, P2pftlError):
         raise result
     return result
+
+
+def _describe_again(twin: Twin, now: float) -> list[events.Event]:
+    """Count the data of a revived twin that will use them: its site may have added patients."""
+    if twin.completed >= twin.settings.rounds:
+        return []
+    ready = events.TwinReady(
+        t=now, twin=twin.name, incarnation=twin.incarnation, **twin.description
+    )
+    return [ready]
 
 
 def _read_message(file: Path) -> Message:
