@@ -16,6 +16,7 @@ import yaml
 from p2pftl import codes, events
 from p2pftl.results.record import read_events
 from p2pftl.scenario.load import load_scenario
+from tests.data.ct_volume import make_volume, write_nifti
 from tests.live.nodes import (
     SCENARIO,
     federate,
@@ -156,3 +157,72 @@ def test_three_sites_in_their_own_processes_end_with_all_scores(tmp_path: Path) 
 )
 def test_options_of_the_other_mode_are_refused(arguments: str, tmp_path: Path) -> None:
     assert read_error(p2pftl(tmp_path, "run", *arguments.split())).startswith(codes.INVALID_OPTIONS)
+
+
+def run_one_site(folder: Path, *options: str, **changes: Any) -> Any:
+    """Federate north alone unless that was done, and run its node."""
+    if changes:
+        options = (
+            *options,
+            "--accept",
+            read_fingerprint(federate(folder, sites="north", **changes)),
+        )
+    return p2pftl(
+        folder, "run", "lung.federation", "--site=north/site", "--executor=local", *options
+    )
+
+
+def init_one_site(folder: Path) -> None:
+    url = f"--url=https://127.0.0.1:{find_free_port()}"
+    result = p2pftl(
+        folder / "north", "site", "init", "north", url, "--twin=ct-01=a", "--twin=ct-02=b"
+    )
+    assert result.exit_code == 0, result.output
+
+
+@pytest.mark.slow
+def test_a_site_segments_its_own_volumes(tmp_path: Path) -> None:
+    for seed in range(8):
+        case, (hu, mask) = tmp_path / "north" / "ab"[seed % 2] / f"case-{seed}", make_volume(seed)
+        write_nifti(case / "ct.nii.gz", hu)
+        write_nifti(case / "liver.nii.gz", (mask > 0).astype("int16"))
+    init_one_site(tmp_path)
+    data = {"use": "volumes", "structures": {"liver": "liver"}}
+    result = run_one_site(tmp_path, task="segmentation", data=data, model={})
+    assert result.exit_code == 0, result.output
+    (run,) = tmp_path.glob("north/site/lung-*")
+    assert (
+        0 <= json.loads((run / "summary.json").read_text())["sites"]["total"]["test"]["dice"] <= 1
+    )
+
+
+@pytest.mark.slow
+def test_a_stopped_node_continues_with_more_patients_and_damaged_events(tmp_path: Path) -> None:
+    write_pictures(tmp_path / "north/a", 1)
+    write_pictures(tmp_path / "north/b", 2)
+    init_one_site(tmp_path)
+    stopped = run_one_site(tmp_path, "--time-limit=6s", rounds=12, live={"round_seconds": 0.7})
+    (run,) = tmp_path.glob("north/site/lung-*")
+    assert stopped.exit_code == 124, stopped.output
+    assert json.loads((run / "summary.json").read_text())["status"] == "interrupted"
+    split = json.loads((tmp_path / "north/site/split.json").read_text())
+    write_pictures(tmp_path / "new", 3)
+    for file in (tmp_path / "new").rglob("*.png"):
+        file.rename(tmp_path / "north/a" / file.parent.name / f"new-{file.name}")
+    with (run / "events.msgpack").open("ab") as file:
+        file.write(bytes(100))  # as after a power failure
+    result = run_one_site(tmp_path)
+    assert result.exit_code == 0, result.output
+    log = [event for _, event in read_events(run / "events.msgpack") if event.twin == "ct-01"]
+    assert [event.round for event in log if isinstance(event, events.RoundDone)] == [*range(12)]
+    assert json.loads((tmp_path / "north/site/split.json").read_text()).items() > split.items()
+    tested = sum(
+        map(
+            sum,
+            json.loads((run / "summary.json").read_text())["twins"]["ct-01"]["test"]["confusion"],
+        )
+    )
+    assert (
+        json.loads((run / "summary.json").read_text())["sites"]["twins"]["ct-01"]["test_images"]
+        == tested
+    )
