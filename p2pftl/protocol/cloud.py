@@ -103,6 +103,8 @@ class Cloud:
                 self._receive(now, event)
             case io.Deadline(number):
                 self._send_answers(now, number)
+            case io.MembersChanged():
+                self._answer_if_complete(now)
         outputs, self._outputs = self._outputs, []
         return outputs
 
@@ -147,6 +149,9 @@ class Cloud:
             self._outputs.append(io.SetTimer(closes, io.Deadline(self.completed)))
         self.uploads[update.header.sender] = update
         self.latest_rounds[update.header.sender] = update.header.round
+        self._answer_if_complete(t)
+
+    def _answer_if_complete(self, t: float) -> None:
         if all(name in self.uploads for name in self.settings.everyone if self.keys.knows(name)):
             self._send_answers(t, self.completed)
 

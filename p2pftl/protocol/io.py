@@ -30,6 +30,11 @@ class Stop:
 
 
 @dataclass(frozen=True)
+class MembersChanged:
+    """Input after a change of the key ring, so that no removed participant is waited for."""
+
+
+@dataclass(frozen=True)
 class RoundDue:
     """Timer for the start of the next round. A driver may delay it while the twin is alone."""
 
@@ -126,7 +131,7 @@ class StartTraining:
     validation_cost: float = 0.0
 
 
-Input = Start | Stop | RoundDue | Deadline | TrainingEnded | Received | Receipt
+Input = Start | Stop | MembersChanged | RoundDue | Deadline | TrainingEnded | Received | Receipt
 Output = Event | Send | SetTimer | StartTraining
 """A driver must make a `PrivacySpent` event durable before it carries out the next `Send`."""
 

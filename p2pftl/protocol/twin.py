@@ -161,6 +161,13 @@ class Twin:
                 self._send_round(now, event)
             case io.Deadline(number) if self.current_round and self.current_round.number == number:
                 self._merge_if_ready(now)
+            case io.MembersChanged() if current := self.current_round:
+                current.expected_senders = frozenset(
+                    filter(self.keys.knows, current.expected_senders)
+                )
+                if not self.keys.knows(CLOUD):
+                    current.cloud_deadline = -math.inf
+                self._merge_if_ready(now)
             case io.Stop():
                 self._retire(now)
         while self._own_receipts:

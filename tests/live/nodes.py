@@ -19,6 +19,7 @@ from typer.testing import CliRunner, Result
 
 from p2pftl import events
 from p2pftl.cli.main import app
+from p2pftl.errors import P2pftlError
 from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import Outline
 from p2pftl.live.membership.records import Signed
@@ -125,6 +126,7 @@ class LiveToy:
     clocks: Mapping[str, float] = field(default_factory=dict)
     log: list[events.Event] = field(default_factory=list)
     nodes: dict[str, Node] = field(default_factory=dict)
+    errors: dict[str, str] = field(default_factory=dict)
 
     def make_node(self, name: str, pool: ThreadPoolExecutor, training: ThreadPoolExecutor) -> Node:
         run, site, members = self.run, self.sites.by_name[name], self.sites.list_members()
@@ -143,16 +145,30 @@ class LiveToy:
         clock = RunClock(self.clocks.get(name, 0.0))
         return Node(site, outline, members, site.folder, occupants, clock, self.log.append)
 
-    def play(self, script: Callable[[], Awaitable[None]] | None = None) -> dict[str, str]:
-        """Run to the end, with `script` beside it, and return the hash of each final model."""
+    def play(
+        self, script: Callable[[], Awaitable[None]] | None = None, expendable: str = ""
+    ) -> dict[str, str]:
+        """Run to the end, with `script` beside it, and return the hash of each final model.
+
+        The node `expendable` need not finish; its error code goes to `errors`.
+        """
 
         async def watch(node: Node) -> None:
-            await wait_until(lambda: all(one.is_done for one in self.nodes.values()))
+            await wait_until(
+                lambda: all(one.is_done or n in self.errors for n, one in self.nodes.items())
+            )
+
+        async def run_node(name: str) -> None:
+            try:
+                await self.nodes[name].run(watch)
+            except P2pftlError as error:
+                if name != expendable:
+                    raise
+                self.errors[name] = error.code
 
         async def play_all() -> None:
             self.nodes = {name: self.make_node(name, pool, training) for name in self.run.names}
-            runs = [node.run(watch) for node in self.nodes.values()]
-            await asyncio.gather(*runs, *([script()] if script else []))
+            await asyncio.gather(*map(run_node, self.nodes), *([script()] if script else []))
 
         with ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(len(self.run.names)) as training:
             asyncio.run(play_all())

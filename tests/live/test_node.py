@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import errno
 import json
+import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from p2pftl import events
+from p2pftl import codes, events
 from p2pftl.live.node import host
 from p2pftl.live.node.host import HostDied
 from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
@@ -46,6 +48,18 @@ class Slow(Pull):
 class Unequal(Pull):
     def train_locally(self, *arguments: Any) -> Any:
         time.sleep(0.1 * (int(self.name[-1]) - 1))
+        return super().train_locally(*arguments)
+
+
+@dataclass(frozen=True)
+class Stuck(Pull):
+    """The third twin trains until it is released."""
+
+    release: Any = None
+
+    def train_locally(self, *arguments: Any) -> Any:
+        if self.name == "ct-03":
+            self.release.wait()
         return super().train_locally(*arguments)
 
 
@@ -131,6 +145,25 @@ def test_a_twin_whose_process_dies_continues_after_its_last_round(tmp_path: Path
     assert revived.round >= 3
     assert not {event.code for event in live.of(events.MessageRefused)} & DISHONEST_CODES
     assert "ct-02" in [e for e in live.of(events.Merged) if e.twin == "ct-01"][-1].weights
+
+
+def test_nobody_waits_for_a_member_that_was_removed(tmp_path: Path) -> None:
+    run, release = make_toy(rounds=2, pace=Synchronous(deadline=1000.0)), threading.Event()
+    live = LiveToy(
+        replace(run, task=partial(Stuck, release=release)), Sites.create(tmp_path, run.names)
+    )
+
+    async def remove() -> None:
+        try:
+            await wait_until(lambda: len(live.of(events.MessageSent)) == 4)
+            for name in ("ct-01", "ct-02"):
+                live.nodes[name].members.update(live.sites.sign(["ct-01", "ct-02"], version=2))
+            await wait_until(lambda: len(live.of(events.TwinDone)) == 2 and live.errors)
+        finally:
+            release.set()
+
+    assert live.play(remove, expendable="ct-03").keys() == {"ct-01", "ct-02"}
+    assert live.errors == {"ct-03": codes.NOT_A_MEMBER}
 
 
 def test_a_twin_sends_nothing_while_its_disk_is_full(

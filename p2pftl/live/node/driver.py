@@ -197,6 +197,7 @@ class Driver:
             ceilings = {name: seat.max_samples for name, seat in seats.items()}
             await self.host.call("set_members", members.make_key_ring(), ceilings)
             self._known_seats = seats
+            self._push(self.node.clock(), io.MembersChanged())
 
     async def _follow_earlier_starts(self) -> None:
         """Learn what a backup lacks; the other sites may tell it only after the start."""
