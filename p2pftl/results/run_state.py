@@ -220,6 +220,11 @@ class RunState:
         return [row for row in self.rows.values() if not row.is_remote]
 
     @property
+    def has_one_own_twin(self) -> bool:
+        """Whether this is the run of a site with a single twin, whose scores have no range."""
+        return bool(self.site) and len(self.own_rows) == 1
+
+    @property
     def honest_rows(self) -> list[ParticipantStatus]:
         """The twins that mean scores are taken over: the own ones but the scripted attackers."""
         return [row for row in self.own_rows if row.name not in self.attackers]

@@ -236,10 +236,11 @@ def describe_run_progress(run_state: RunState) -> str:
     if scores is not None:
         mean, low, high = scores
         whose = ", this site" if run_state.site else ", honest twins" * bool(run_state.attackers)
-        words.append(
-            f"{run_state.headline_metric.title} {format_metric(mean)}"
-            f" ({format_metric(low)} to {format_metric(high)}, {run_state.split}{whose})"
+        spread = (
+            "" if run_state.has_one_own_twin else f"{format_metric(low)} to {format_metric(high)}, "
         )
+        title = run_state.headline_metric.title
+        words.append(f"{title} {format_metric(mean)} ({spread}{run_state.split}{whose})")
     loss = run_state.mean_loss()
     if loss is not None:
         words.append(f"loss {format_metric(loss)}")

@@ -177,12 +177,11 @@ class LiveDisplay:
     def _render_title(self, width: int) -> RenderableType:
         run_state, plan = self.run_state, self.run_state.plan
         left = Text(" p2pftl", style="bold cyan")
-        right = Text.assemble(
-            ("last event " if run_state.is_live else "virtual ", "dim"),
-            (format_seconds(run_state.now), "bold"),
-            ("  wall ", "dim"),
-            format_wall_time(self._measure_wall_time()),
-        )
+        right = Text.assemble(("  wall ", "dim"), format_wall_time(self._measure_wall_time()))
+        if run_state.rows and not run_state.is_live:
+            right = Text.assemble(
+                ("virtual ", "dim"), (format_seconds(run_state.now), "bold"), right
+            )
         if not run_state.status and run_state.rows:
             right.append("  ETA ", style="dim")
             right.append(format_wall_time(self._estimate_time_left()))
@@ -220,10 +219,12 @@ class LiveDisplay:
             right.append(" own" if run_state.site else "", style="dim")
             right.append(f" {run_state.split} {run_state.headline_metric.title} ", style="dim")
             right.append(format_metric(mean), style="bold")
-            if width >= 90:
+            if width >= 90 and not run_state.has_one_own_twin:
                 right.append(f" ({format_metric(low, 2)}–{format_metric(high, 2)})", style="dim")
         right.append(f"  {format_bytes(run_state.bytes)} sent", style="default")
-        if width >= 90:
+        if width >= 90 and run_state.is_live:
+            right.append(f", {run_state.describe_refused_messages()}", style="dim")
+        elif width >= 90:
             right.append(
                 f", {run_state.describe_undelivered_messages()},"
                 f" {run_state.describe_refused_messages()}",
