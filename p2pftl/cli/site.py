@@ -97,6 +97,8 @@ def init(
     }
     site = create_site(folder, settings, share_scores=share_scores)
     print_text(f"wrote {folder}: the private keys, and site.yaml with this site's limits")
+    for twin, files in site.config.twins.items():
+        print_text(f"{twin} reads {files.manifest or files.path}")
     _write_card(site)
     if address := site.config.bind_address:
         print_text(f"firewall: let the other sites reach TCP port {address[1]} of this machine")
@@ -155,6 +157,8 @@ def status(
         f"{terms.name}, fingerprint {format_fingerprint(terms.fingerprint)}, until {terms.ends}"
     )
     _print_network(view, site.config.name, terms.outline.rounds)
+    if site.config.name not in {card.site for card in consent.load_members().listed.cards}:
+        print_text(f"the organiser has removed {site.config.name} from this federation")
     if scenario:
         from p2pftl.live.measured import write_measured_scenario
 
@@ -205,7 +209,10 @@ def service(
     """Print a systemd unit that keeps this site's node running."""
     from p2pftl.live.service import format_unit
 
-    print_text(format_unit(_admit(file, folder, accept)).rstrip())
+    admission = _admit(file, folder, accept)
+    print_text(format_unit(admission).rstrip())
+    if admission.site.folder.stat().st_uid == 0:
+        print_text(f"warning the node would run as root, who owns {folder}; chown it", sys.stderr)
     return 0
 
 
@@ -391,6 +398,8 @@ def _find_federation(folder: Path, file: Path | None) -> tuple[Site, ConsentStor
 def _print_network(view: NetworkView, own: str, rounds: int) -> None:
     from p2pftl.results.formatting import format_bytes, format_seconds
 
+    if not view.is_current:
+        print_text(f"the node is not running; this was its view at {view.taken_at:%F %T} UTC")
     rows, notes = [("site", "heard", "twin", "state", "round", "time/round", "sent", "refused")], []
     for name, site in view.sites.items():
         heard = "never" if site.age is None else f"{format_seconds(site.age)} ago"
@@ -411,10 +420,6 @@ def _print_network(view: NetworkView, own: str, rounds: int) -> None:
     ]
     if view.is_current:
         notes += [view.waiting, *(f"{title} {url}" for title, url in view.links.items())]
-    else:
-        notes.append(
-            f"the node is not running; this is its view of {view.taken_at:%Y-%m-%d %H:%M:%S} UTC"
-        )
     for note in filter(None, notes):
         print_text(note)
 

@@ -154,7 +154,8 @@ def _check_link(admission: Admission, card: Card, message_bytes: int) -> Finding
     try:
         rate = asyncio.run(_measure_rate(admission, card))
     except RequestFailed as error:
-        return Finding(card.site, f"{place}: {error}; is its node running?", "FAILED")
+        hint = "" if error.status or ";" in str(error) else "; is its node running?"
+        return Finding(card.site, f"{place}: {error}{hint}", "FAILED")
     # All messages of a round share this site's uplink.
     seconds = sum(len(outline.receivers[name]) for name in site.config.seats) * message_bytes / rate
     text = (

@@ -12,6 +12,7 @@ from typing import Any
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
+from p2pftl.data.findings import Finding
 from p2pftl.data.site import get_declared_classes, list_site_samples, split_site
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
 from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
@@ -21,12 +22,14 @@ from p2pftl.scenario.federation import Federation, drop_unused_settings
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
+from p2pftl.terminal_text import format_count
 from p2pftl.world.world import World
 
 DATA_KEYS = ("path", "manifest", "boxes", "annotations")
 """Keys of `data` that say where the files are, which each site sets for itself."""
 SIMULATED_DATA_KEYS = ("split", "left_out_sites", "permuted_labels")
 TERMS_FOLDER = "terms"
+FEW_TEST_PATIENTS = 10
 
 
 @dataclass(frozen=True)
@@ -188,4 +191,8 @@ def _split_data(scenario: Scenario, site: Site, name: str) -> Federation:
     if record != earlier:
         with translate_disk_errors("the split"):
             write_atomically(file, json.dumps(record), mode=0o600, durable=True)
+    if (tested := len({sample.patient for sample in shard.test})) < FEW_TEST_PATIENTS:
+        problem = f"only {format_count(tested, 'test patient')}: its scores are very uncertain"
+        note = str(Finding(codes.TOO_FEW_PATIENTS, problem))
+        catalogue = replace(catalogue, notes=(*catalogue.notes, note))
     return build_site_federation(scenario, catalogue, {name: replace(shard, own_test=())})

@@ -121,7 +121,11 @@ class SiteConfig:
         for is_wrong, problem, fix in (
             (odd, f"{odd[:1]} is no name", "use up to 64 letters, digits, '.', '_' and '-'"),
             (CLOUD in self.twins, f"a twin cannot be called {CLOUD}", "use --cloud"),
-            (self.url and not has_url, "url is not https://HOST[:PORT]", "give no path"),
+            (
+                self.url and not has_url,
+                "url is not https://HOST[:PORT]",
+                "for example https://fl.example:8443",
+            ),
             (not (self.url or self.via), "no site could reach this one", "give --url or --via"),
             (self.name in self.via, "via names the site itself", "name another site"),
             (self.listen and not self.url, "listen needs a url", "give --url"),
@@ -218,7 +222,10 @@ def create_site(folder: Path, settings: dict[str, Any], *, share_scores: bool = 
             be written
     """
     text = dump_yaml(settings) + _LIMITS_TEXT.format(share_scores=str(share_scores).lower())
-    site = Site(folder.absolute(), _parse_config(parse_yaml(text, "", fixed_place=""), folder))
+    site = Site(
+        folder.absolute(),
+        _parse_config(parse_yaml(text, SITE_FILE, fixed_place="site init"), folder),
+    )
     try:
         if os.path.lexists(folder) and (not folder.is_dir() or any(folder.iterdir())):
             fix = "keys are never written over: edit its site.yaml, or choose another --site"
@@ -242,7 +249,7 @@ def open_site(folder: Path) -> Site:
         P2pftlError: E640 if there is no site, E1xx for an error in `site.yaml`
     """
     if not os.path.isfile(folder / SITE_FILE):
-        fix = "make one with p2pftl site init, or name it with --site"
+        fix = "run this where p2pftl site init ran, or name its folder with --site"
         raise UsageError(codes.INVALID_SITE, "no site that can be read", where=str(folder), fix=fix)
     return Site(folder.absolute(), _parse_config(read_document(folder / SITE_FILE), folder))
 

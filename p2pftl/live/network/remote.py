@@ -117,7 +117,7 @@ async def _read_body(reply: aiohttp.ClientResponse, limit: int) -> bytes:
 def _explain_error(error: Exception) -> str:
     match error:
         case aiohttp.ClientHttpProxyError():
-            return f"the proxy refuses the connection with HTTP status {error.status}"
+            return f"the proxy replies {error.status}; does it allow CONNECT to that host and port?"
         case aiohttp.ClientProxyConnectionError():
             return "the proxy cannot be reached"
         case aiohttp.ClientConnectorCertificateError():
