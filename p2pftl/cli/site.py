@@ -177,9 +177,10 @@ def confirm(
     accept: Accept = None,
 ) -> int:
     """Admit a site that the organiser has added; a running node follows at once."""
-    from p2pftl.live.membership.consent import check_fingerprint
+    from p2pftl.live.membership.cards import check_cards
+    from p2pftl.live.membership.consent import check_fingerprint, check_secure_sums
 
-    _, consent = _find_federation(folder, federation)
+    site, consent = _find_federation(folder, federation)
     members = consent.load_members()
     if name in members.cards:
         print_text(f"{name} is a member already")
@@ -192,6 +193,8 @@ def confirm(
         )
         raise UsageError(codes.NOT_A_MEMBER, f"the organiser has not added {name}", fix=fix)
     new = members.pending[name]
+    check_cards(members.listed.cards, consent.terms.outline.receivers)
+    check_secure_sums(consent.terms, [new], site)
     rows = [
         ("new member", f"{name}: {new.describe()}"),
         ("gets", "models and statuses as the terms say"),

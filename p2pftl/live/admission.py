@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pftl import codes
+from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.live.membership.cards import Members
 from p2pftl.live.membership.consent import (
@@ -20,6 +21,7 @@ from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.live.organiser import get_today
 from p2pftl.runner.run_folder import RunFolder
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 AskConsent = Callable[[list[tuple[str, str]]], str]
 """Shows the terms, given as titles and texts, and returns the operator's fingerprint."""
@@ -75,12 +77,26 @@ def admit(site: Site, path: Path, ask: AskConsent) -> Admission:
     elif site.config.name in members.pending:
         consent.confirm([site.make_card().fingerprint])
     consent.refresh(members)
-    return Admission(site, file, members, consent)
+    admission = Admission(site, file, members, consent)
+    _claim_folder(admission.folder, file.terms.fingerprint.hex())
+    return admission
 
 
 def find_run_folder(site: Site, terms: Terms) -> Path:
     """Return the folder of a site's run in a federation."""
     return site.folder / f"{terms.name}-{terms.fingerprint.hex()[:8]}"
+
+
+def _claim_folder(folder: Path, fingerprint: str) -> None:
+    """Refuse the folder of other terms: an organiser can make their short names collide."""
+    file = folder / "fingerprint"
+    with translate_disk_errors("the run folder"):
+        if not file.exists():
+            make_private_folder(folder)
+            write_atomically(file, fingerprint, durable=True)
+        if file.read_text(errors="replace") != fingerprint:
+            problem, fix = "belongs to another federation", "ask the organiser for a new file"
+            raise UsageError(codes.INVALID_FEDERATION, problem, where=str(folder), fix=fix)
 
 
 def _check_own_card(site: Site, members: Members, path: Path) -> None:

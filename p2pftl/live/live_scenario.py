@@ -15,6 +15,7 @@ from p2pftl.params import count_elements
 from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
 from p2pftl.protocol.messaging import find_round_partners
 from p2pftl.protocol.security.keys import KeyStore
+from p2pftl.registry import get_policy_name
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.participant_factory import ParticipantFactory
@@ -95,12 +96,16 @@ def outline_plan(plan: Plan) -> Outline:
     deadline = settings.pace.closing_time(0.0, all_received=False) or ASYNCHRONOUS_DEADLINE
     if scenario.cloud and isinstance(scenario.partners, NoPartners):
         deadline = scenario.cloud.deadline
+    secure = scenario.secure_aggregation
     return Outline(
         rounds=scenario.rounds,
         receivers={name: tuple(sorted(others)) for name, others in receivers.items()},
         shared=max(count_elements(plan.layout.ranges(tensors)) for tensors in shared),
         deadline=float(deadline),
         start_with=scenario.live.start_with,
+        task=get_policy_name(scenario.task),
+        knowledge=get_policy_name(scenario.knowledge) if scenario.knowledge else "",
+        secure_sum=secure and (secure.k, float(secure.weight_ratio)),
     )
 
 

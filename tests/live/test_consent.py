@@ -77,11 +77,13 @@ def alter(desk: Path, entry: str, change: Callable[[bytes], bytes]) -> None:
             archive.writestr(name, content)
 
 
-def sign_again(desk: Path, changes: dict[str, Any], code: str = "") -> None:
+def sign_again(
+    desk: Path, changes: dict[str, Any], code: str = "", entry: str = "code/mine.py"
+) -> None:
     """Change the scenario as a dishonest organiser can, without loading it."""
     file = read_federation(desk / "lung.federation")
     files = {"scenario.yaml": yaml.safe_dump(file.scenario.value | changes).encode()}
-    files |= {"code/mine.py": code.encode()} if code else {}
+    files |= {entry: code.encode()} if code else {}
     hashes = {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
     terms = file.terms.model_copy(update={"files": hashes})
     key = open_site(desk / "north/site").keys.signing
@@ -181,6 +183,7 @@ def test_code_runs_only_after_approval_and_consent(desk: Path) -> None:
         ({"rounds": 99}, codes.INVALID_FEDERATION),  # not what the operator was shown
         ({"topology": {"use": "line", "twins": 3}}, codes.INVALID_FEDERATION),
         ({"model": {"backbone": "squeezenet1_1"}}, codes.INVALID_FEDERATION),
+        ({"knowledge": "prototypes"}, codes.INVALID_FEDERATION),
     ],
 )
 def test_an_organiser_cannot_slip_anything_in(
@@ -226,6 +229,37 @@ def test_federate_refuses_what_cannot_run_live(
     assert read_error(federate(desk, **changes)).startswith(code)
 
 
+def test_an_approved_file_cannot_stand_for_an_installed_module(desk: Path) -> None:
+    set_limits(desk, code=[hashlib.sha256(b"# harmless").hexdigest()])
+    sign_again(
+        desk, {"model": "torchvision.models:resnet18"}, "# harmless", "code/torchvision.models.py"
+    )
+    assert read_error(check(desk, "0")).startswith(codes.INVALID_FEDERATION)
+
+
+def test_an_organiser_cannot_supply_a_sites_table(desk: Path) -> None:
+    data = read_federation(desk / "lung.federation").scenario.value["data"]
+    sign_again(desk, {"data": data | {"manifest": "files/m.csv"}}, "file,label", "files/m.csv")
+    assert read_error(check(desk)).startswith(codes.INVALID_FEDERATION)
+
+
+def test_the_folder_of_other_terms_is_never_continued(desk: Path) -> None:
+    folder = desk / "north/site" / f"lung-{get_fingerprint(desk).replace('-', '')[:8]}"
+    folder.mkdir()
+    (folder / "fingerprint").write_text("0" * 64)
+    assert read_error(check(desk)).startswith(codes.INVALID_FEDERATION)
+
+
+def test_a_site_with_k_twins_does_not_satisfy_secure_aggregation(desk: Path) -> None:
+    options = ("--twin=ct-02=ct", "--twin=ct-03=ct", "--via=north", "--site=both")
+    assert p2pftl(desk / "south", "site", "init", "south", *options).exit_code == 0
+    set_limits(desk, require_secure_aggregation=True)
+    assert federate(desk, secure_aggregation={"k": 2}, sites="north south").exit_code == 0
+    assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
+    assert federate(desk, secure_aggregation={"k": 2}, sites="north west").exit_code == 0
+    assert check(desk).exit_code == 0
+
+
 def test_federate_needs_no_path_to_data(desk: Path) -> None:
     result = federate(desk, data={"use": "dicom", "classes": ["a", "b"], "size": 16})
     assert result.exit_code == 0, result.output
@@ -260,6 +294,9 @@ def test_a_new_member_needs_each_operators_confirmation(desk: Path) -> None:
     card = read_fingerprint(p2pftl(desk / "west", "site", "card"), "card")
     assert p2pftl(desk, *confirm, card).exit_code == 0
     assert list_members() == ["north", "south", "west"]
+    for change in ("--remove=west", "--add=west/west.card"):  # its confirmation does not last
+        assert p2pftl(desk, *add[:2], change, "--site=north/site").exit_code == 0
+        assert list_members() == ["north", "south"]
     remove = ("federate", "--update=lung.federation", "--remove=south", "--site=north/site")
     assert p2pftl(desk, *remove).exit_code == 0
     assert read_error(p2pftl(desk, *join, "--site=south/site")).startswith(codes.NOT_A_MEMBER)

@@ -112,7 +112,8 @@ class Members:
         """Adopt a member list if it is valid and newer; return whether it was adopted."""
         try:
             listed = signed.open(MemberList, self.organiser, self.fingerprint)
-        except ValueError:
+            check_cards(listed.cards, [name for card in listed.cards for name in card.seats])
+        except (ValueError, UsageError):
             return False
         if listed.version <= self.listed.version:
             return False

@@ -5,6 +5,7 @@ All of this reads the scenario as plain values, because loading it would run its
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
@@ -14,11 +15,12 @@ from typing import Any
 from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
-from p2pftl.live.membership.cards import Members
+from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import FederationFile, Terms
 from p2pftl.live.membership.records import Record, Signed, format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.policy_files import CODE_FOLDER
+from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.scenario.load import iterate_texts
 from p2pftl.scenario.parsing.dataclass_forms import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
@@ -52,13 +54,13 @@ class ConsentStore:
     def is_given(self) -> bool:
         return self._file.exists()
 
-    def confirm(self, cards: Iterable[str]) -> None:
-        """Give consent to the terms, and add the fingerprints of confirmed cards."""
+    def confirm(self, cards: Iterable[str], revoked: Iterable[str] = ()) -> None:
+        """Give consent to the terms; add and remove the fingerprints of confirmed cards."""
         earlier = _read_consent(self._file) if self.is_given else None
         consent = Consent(
             given_at=earlier.given_at if earlier else datetime.now(UTC),
             terms=self.terms,
-            cards=tuple(sorted({*cards, *(earlier.cards if earlier else ())})),
+            cards=tuple(sorted({*cards, *(earlier.cards if earlier else ())} - {*revoked})),
         )
         self._write(self._file, consent)
 
@@ -71,6 +73,12 @@ class ConsentStore:
         saved = self._read_members()
         if saved:
             members.update(saved)
+        if saved and saved != members.signed and self.is_given:
+            # A card that has left the list, maybe for its stolen keys, must be confirmed anew.
+            before = MemberList.model_validate_json(saved.content).cards
+            self.confirm(
+                (), [card.fingerprint for card in before if card not in members.listed.cards]
+            )
         confirmed = _read_consent(self._file).cards if self.is_given else ()
         if frozenset(confirmed) != members.confirmed:
             members.confirm(confirmed)
@@ -128,8 +136,8 @@ def check_terms(file: FederationFile, site: Site) -> None:
     for key in scenario.keys() & {*LOCAL_KEYS}:
         raise _refuse_terms(file, f"its scenario sets {key}, which only a site may choose")
     for path, text in find_paths(scenario):
-        if text not in file.terms.files:
-            raise _refuse_terms(file, f"{'.'.join(map(str, path))} points outside the file")
+        if text not in file.terms.files or path[0] == "data":
+            raise _refuse_terms(file, f"{'.'.join(map(str, path))} names a file at this site")
 
     def refuse(problem: str, fix: str) -> UsageError:
         return UsageError(codes.SITE_LIMIT, problem, where=str(site.folder / "site.yaml"), fix=fix)
@@ -143,18 +151,45 @@ def check_terms(file: FederationFile, site: Site) -> None:
                 )
     if not site.config.twins:
         return
-    if limits.require_secure_aggregation and _look_up(scenario, "secure_aggregation") is None:
-        problem = "this site requires secure aggregation, and the federation has none"
-        raise refuse(problem, "ask the organiser to add secure_aggregation")
+    check_secure_sums(file.terms, file.list_members().listed.cards, site)
     epsilon, delta = (_look_up(scenario, "privacy", key) for key in ("epsilon", "delta"))
     if limits.max_epsilon is not None and not (
         _is_at_most(epsilon, limits.max_epsilon)
         and _is_at_most(delta, limits.max_delta)
         and _look_up(scenario, "privacy", "unit") == "patient"
+        # Blocks would divide the patients that DICOM names.
+        and (_look_up(scenario, "data", "use") == "images" or not scenario["data"].get("block"))
     ):
         wanted = f"epsilon {limits.max_epsilon:g} and delta {limits.max_delta:g} per patient"
         problem = f"this site allows at most {wanted}; the federation has {_describe_privacy(file)}"
         raise refuse(problem, "ask the organiser to change privacy")
+
+
+def check_secure_sums(terms: Terms, cards: Iterable[Card], site: Site) -> None:
+    """Raise E644 if the site requires secure aggregation, and one of `cards` could see through it."""
+    if not (site.config.limits.require_secure_aggregation and site.config.twins):
+        return
+    secure_sum, most = terms.outline.secure_sum, SecureAggregation().weight_ratio
+    if secure_sum is None:
+        problem, fix = "the federation has none", "add secure_aggregation"
+    elif secure_sum[1] > most:
+        problem, fix = (
+            "one model may outweigh the others",
+            f"use a weight_ratio of at most {most:g}",
+        )
+    elif owners := _find_sum_owners(terms, cards, site):
+        problem, fix = f"{owners[0]} has enough twins to single out a model", "raise k"
+    else:
+        return
+    problem = f"this site requires secure aggregation, and {problem}"
+    where = str(site.folder / "site.yaml")
+    raise UsageError(codes.SITE_LIMIT, problem, where=where, fix=f"ask the organiser to {fix}")
+
+
+def _find_sum_owners(terms: Terms, cards: Iterable[Card], site: Site) -> list[str]:
+    """Return the other sites that can hold a sum's receiver and all its members but one."""
+    k = terms.outline.secure_sum[0] if terms.outline.secure_sum else math.inf
+    return [card.site for card in cards if len(card.seats) >= k and card.site != site.config.name]
 
 
 def find_paths(scenario: Any) -> Iterator[tuple[KeyPath, str]]:
@@ -177,8 +212,8 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
         rows.append(("vacant", f"{', '.join(sorted(vacant))}; a site joins only if you confirm it"))
     declared = [_look_up(scenario, "data", key) for key in ("classes", "targets", "structures")]
     names = next((value for value in declared if value and isinstance(value, list | dict)), ())
-    rows.append(("task", f"{_look_up(scenario, 'task', 'use')}: {', '.join(map(str, names))}"))
-    if knowledge := _look_up(scenario, "knowledge", "use"):
+    rows.append(("task", f"{terms.outline.task}: {', '.join(map(str, names))}"))
+    if knowledge := terms.outline.knowledge:
         rows.append(("knowledge", f"{knowledge}, which may add class statistics to the parameters"))
     code = [
         name if name == key else f"{name} (SHA-256 {key})" for name, key in _list_code(file).items()
@@ -187,16 +222,20 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
         ("code", ", ".join(code) or "none besides p2pftl"),
         ("privacy", _describe_privacy(file)),
     ]
-    leaving = _list_outgoing(file, site)
+    leaving = _list_outgoing(file, cards, site)
     return rows + [("" if index else "leaves", text) for index, text in enumerate(leaving)]
 
 
-def _list_outgoing(file: FederationFile, site: Site) -> Iterator[str]:
-    outline, scenario = file.terms.outline, file.scenario.value
-    is_secure = _look_up(scenario, "secure_aggregation") is not None
+def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> Iterator[str]:
+    outline, seen = file.terms.outline, "encrypted for them"
+    if outline.secure_sum:
+        seen = "in sums of at least {} models, with weights up to {:g} to 1".format(
+            *outline.secure_sum
+        )
+        if owners := _find_sum_owners(file.terms, cards, site):
+            seen += f"; {', '.join(owners)} can subtract its own twins and see them singly"
     for name in site.config.seats:
         receivers = ", ".join(outline.receivers[name]) or "nobody"
-        seen = "only as part of a sum" if is_secure else "encrypted for them"
         yield f"{name}: up to {outline.shared:,} model parameters per round, to {receivers}, {seen}"
     if site.config.twins:
         yield "the number of training images, and progress, speed and errors, to all members"
@@ -211,10 +250,10 @@ def _describe_privacy(file: FederationFile) -> str:
     privacy = _look_up(file.scenario.value, "privacy")
     if not isinstance(privacy, dict):
         return "no differential privacy: model parameters can reveal information about patients"
-    epsilon = privacy.get("epsilon") or "unlimited"
-    return (
-        f"DP-SGD with epsilon {epsilon} and delta {privacy.get('delta')} per {privacy.get('unit')}"
-    )
+    epsilon, unit = privacy.get("epsilon") or "unlimited", privacy.get("unit")
+    if block := _look_up(file.scenario.value, "data", "block"):
+        unit = f"{unit}, where {block} neighbouring images may count as one patient"
+    return f"DP-SGD with epsilon {epsilon} and delta {privacy.get('delta')} per {unit}"
 
 
 def _list_code(file: FederationFile) -> dict[str, str]:

@@ -20,14 +20,17 @@ from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.live.membership.cards import MemberList, Members, check_cards
-from p2pftl.live.membership.records import RELEASE, Count, Key, Name, Record, Signed
+from p2pftl.live.membership.records import RELEASE, Amount, Count, Key, Name, Record, Signed
 from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, Document, parse_yaml
 
 FEDERATION_SUFFIX = ".federation"
 SCENARIO_ENTRY = "scenario.yaml"
 _TERMS_ENTRY, _MEMBERS_ENTRY = "terms.json", "members.json"
 _MAX_RECORD_BYTES = 1 << 24
-_EntryName = Annotated[str, Field(pattern=r"^(scenario\.yaml|(code|files)/\w[\w.-]{0,127})$")]
+# No dot in the name of a Python file: a scenario would take it for an installed module.
+_EntryName = Annotated[
+    str, Field(pattern=r"^(scenario\.yaml|code/[\w-]+\.py|files/\w[\w.-]*)$", max_length=128)
+]
 
 
 class Outline(Record):
@@ -38,6 +41,8 @@ class Outline(Record):
         shared: most parameters that a message holds
         deadline: longest wait for a partner, s
         start_with: see `LiveSection`
+        knowledge: name of the knowledge policy, "" for none
+        secure_sum: `k` and `weight_ratio` of secure aggregation, None without
     """
 
     rounds: Count
@@ -45,6 +50,9 @@ class Outline(Record):
     shared: Count
     deadline: Annotated[float, Field(gt=0, le=1e9)]
     start_with: Count | None
+    task: str = ""
+    knowledge: str = ""
+    secure_sum: tuple[Count, Amount] | None = None
 
     @property
     def absent_after(self) -> float:
