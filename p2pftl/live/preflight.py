@@ -13,9 +13,12 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from operator import call
+from pathlib import Path
 
 from p2pftl import codes
-from p2pftl.errors import CheckpointError, P2pftlError
+from p2pftl.atomic_write import make_private_folder, write_atomically
+from p2pftl.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.learning.privacy.settings import GaussianMechanism
 from p2pftl.live.admission import Admission
 from p2pftl.live.live_scenario import make_live_factory
 from p2pftl.live.membership.cards import Card
@@ -29,7 +32,9 @@ from p2pftl.protocol import io as protocol_io
 from p2pftl.protocol.security.key_files import KeyFolder
 from p2pftl.protocol.twin import Twin
 from p2pftl.results.formatting import format_bytes, format_seconds
+from p2pftl.runner.run_folder import PRIVACY_FOLDER
 from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.terminal_text import format_count
 
 PROBE_BYTES = 1 << 16, 1 << 19, 1 << 22
@@ -93,10 +98,30 @@ def check_disk(admission: Admission) -> str:
 
 
 def check_privacy_limit(admission: Admission, plan: SitePlan) -> None:
-    """Raise E644 if this federation and earlier ones would exceed the site's `max_epsilon`."""
+    """Check the privacy that this federation spends.
+
+    Raises:
+        P2pftlError: E644 if it and earlier ones would exceed the site's `max_epsilon`, E168 if a
+            twin's data have changed since it spent some
+    """
     for name, twin_plan in plan.twins.items():
         account = PrivacyAccount(admission.site, name, admission.file.terms.fingerprint)
         account.check(plan_epsilon(twin_plan, name))
+        if planned := twin_plan.privacy.get(name):
+            _check_same_mechanism(admission.folder / PRIVACY_FOLDER, name, planned.mechanism)
+
+
+def _check_same_mechanism(folder: Path, twin: str, mechanism: GaussianMechanism) -> None:
+    """Only steps are counted, so all of them must have the same sampling rate and noise."""
+    file, text = folder / f"{twin}.mechanism", f"{mechanism.sampling_rate!r} {mechanism.noise:.6g}"
+    with translate_disk_errors("the privacy spent"):
+        if not (file.exists() and file.with_suffix(".steps").exists()):
+            make_private_folder(folder)
+            write_atomically(file, text, durable=True)
+        if file.read_text(errors="replace") != text:
+            problem = f"the number of training images of {twin} has changed since it spent privacy"
+            fix = "with privacy the data are fixed: restore them, and use new ones in a new federation"
+            raise UsageError(codes.PRIVACY_BUDGET_CHANGED, problem, fix=fix)
 
 
 def plan_epsilon(plan: Plan, twin: str) -> float:

@@ -113,6 +113,11 @@ def test_a_site_learns_alone_keeps_its_privacy_account_and_predicts_the_run(tmp_
     status = p2pftl(tmp_path, "site", "status", "--site=north/site", "--scenario=measured.yaml")
     assert status.output.count("2/2") == 3
     assert load_scenario(tmp_path / "measured.yaml").twins.keys() == {"ct-01", "ct-02", "ct-03"}
+    write_pictures(tmp_path / "new", 4)
+    for file in (tmp_path / "new").rglob("*.png"):
+        file.rename(tmp_path / "north/ct1" / file.parent.name / f"new-{file.name}")
+    checked = p2pftl(tmp_path, "site", "check", "lung.federation", "--site=north/site")
+    assert read_error(checked).startswith(codes.PRIVACY_BUDGET_CHANGED)
     assert read_error(run()).startswith(codes.SITE_LIMIT)  # 6 + 6 > 10
 
 
