@@ -105,7 +105,7 @@ def outline_plan(plan: Plan) -> Outline:
         start_with=scenario.live.start_with,
         task=get_policy_name(scenario.task),
         knowledge=get_policy_name(scenario.knowledge) if scenario.knowledge else "",
-        secure_sum=secure and (secure.k, float(secure.weight_ratio)),
+        secure_sum=(secure.k, float(secure.weight_ratio)) if secure else None,
     )
 
 

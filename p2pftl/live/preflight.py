@@ -120,7 +120,7 @@ def _check_same_mechanism(folder: Path, twin: str, mechanism: GaussianMechanism)
             write_atomically(file, text, durable=True)
         if file.read_text(errors="replace") != text:
             problem = f"the number of training images of {twin} has changed since it spent privacy"
-            fix = "with privacy the data are fixed: restore them, and use new ones in a new federation"
+            fix = "with privacy the data are fixed: restore them, or start a new federation"
             raise UsageError(codes.PRIVACY_BUDGET_CHANGED, problem, fix=fix)
 
 

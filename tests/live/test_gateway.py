@@ -227,6 +227,19 @@ def test_a_relay_cannot_forge_or_replay_a_status(sites: Sites) -> None:
     assert c.get_status("b").version == (1, 2)
 
 
+def test_a_member_cannot_make_another_look_absent(sites: Sites) -> None:
+    a, b = (sites.make_station(name).board for name in "ab")
+    direct, polled = a.make_swap(1), a.make_swap(1)
+    aged = polled.model_copy(
+        update={"statuses": {"a": polled.statuses["a"].model_copy(update={"age": 1e6})}}
+    )
+    b.take_swap(aged)
+    assert not b.is_present("a")
+    b.take_swap(direct)
+    b.take_swap(aged)
+    assert b.is_present("a")
+
+
 def test_a_restored_site_continues_above_its_newest_status(sites: Sites) -> None:
     a, before, restored = (sites.make_station(name).board for name in "abb")
     a.take_swap([before.make_swap(1) for _ in range(5)][-1])

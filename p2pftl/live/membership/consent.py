@@ -166,7 +166,7 @@ def check_terms(file: FederationFile, site: Site) -> None:
 
 
 def check_secure_sums(terms: Terms, cards: Iterable[Card], site: Site) -> None:
-    """Raise E644 if the site requires secure aggregation, and one of `cards` could see through it."""
+    """Raise E644 if the site requires secure aggregation, and a card could see through it."""
     if not (site.config.limits.require_secure_aggregation and site.config.twins):
         return
     secure_sum, most = terms.outline.secure_sum, SecureAggregation().weight_ratio

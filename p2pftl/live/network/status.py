@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -15,6 +15,7 @@ from p2pftl.live.membership.records import Amount, Count, Name, Record, Signed
 
 MAX_STATUS_BYTES = 1 << 18
 MAX_SWAP_BYTES = 1 << 24
+_Images = Annotated[int, Field(ge=0, le=10**9)]
 TwinState = Literal["starting", "ready", "training", "waiting", "alone", "disk full", "done"]
 
 
@@ -26,9 +27,9 @@ class Scores(Record):
     """
 
     round: Count
-    images: Count
+    images: _Images
     metrics: dict[Annotated[str, Field(pattern=r"^[\w.-]{1,64}$")], float | None]
-    confusion: tuple[tuple[Count, ...], ...] = ()
+    confusion: tuple[tuple[_Images, ...], ...] = ()
 
 
 class TwinStatus(Record):
@@ -50,7 +51,7 @@ class TwinStatus(Record):
     state: TwinState = "starting"
     round: Count = 0
     incarnation: Count = 0
-    train: Count = 0
+    train: _Images = 0
     busy_seconds: Amount = 0.0
     bytes_sent: Count = 0
     partners: tuple[Name, ...] = ()
@@ -190,10 +191,12 @@ class StatusBoard:
                 continue
             if site == self.site:
                 self._continue_above(status)
-            elif (
-                known := self._entries.get(site)
-            ) is None or status.version > known.status.version:
-                self._entries[site] = _Entry(relayed.status, status, time.monotonic() - relayed.age)
+                continue
+            entry = _Entry(relayed.status, status, time.monotonic() - relayed.age)
+            known = self._entries.get(site, entry)
+            newest = entry if status.version > known.status.version else known
+            # An age is only its carrier's word, so that no member can make another look absent.
+            self._entries[site] = replace(newest, heard_at=max(known.heard_at, entry.heard_at))
 
     def forget_others(self) -> None:
         """Forget the statuses of removed sites, and those signed with a key that was replaced."""

@@ -6,6 +6,7 @@ import asyncio
 import heapq
 import math
 import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
@@ -27,6 +28,7 @@ from p2pftl.runner.run_folder import STATE_FOLDER
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 IDLE_SECONDS = 1.0  # between two looks at the host, the partners and a full disk
+RECORDED_PER_ROUND = 100  # messages of one sender; its status counts all refused ones
 MAX_REVIVAL_PAUSE = 30.0
 
 
@@ -101,6 +103,7 @@ class Driver:
         self._known_seats: object = None
         self._known_steps = 0
         self._tell_alone_at = math.inf
+        self._recorded: Counter[str] = Counter()  # messages, by sender
 
     def describe(self) -> TwinStatus:
         """Return the status of the twin."""
@@ -317,6 +320,11 @@ class Driver:
         self.tally(event)
         if isinstance(event, events.PrivacySpent):  # after a restore, only the others know it
             self.node.courier.urgent.notify()
+        if isinstance(event, events.MessageReceived | events.MessageRefused):
+            # Far more than any protocol sends; so a flood cannot fill the disk.
+            if self._recorded[event.sender] >= RECORDED_PER_ROUND * (self._completed + 10):
+                return
+            self._recorded[event.sender] += 1
         self.node.record(event)
 
     def _tell(self, text: str, tone: Any = "warn") -> None:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections import deque
+import operator
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Set
 from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
@@ -27,6 +28,7 @@ from p2pftl.protocol import io
 from p2pftl.protocol.cloud import Cloud
 from p2pftl.protocol.messaging import number_message
 from p2pftl.protocol.security.keys import KeyRing
+from p2pftl.protocol.transport.mailbox import Mailbox
 from p2pftl.protocol.transport.messages import Message
 from p2pftl.protocol.twin import Twin
 from p2pftl.runner.final_models import find_pretrained_constants, save_final_models
@@ -36,6 +38,7 @@ from p2pftl.simulation.checkpoint_store import PRIVATE, CheckpointStore, transla
 from p2pftl.simulation.worker import ModelQuery, convert_error, query_twin_models
 
 OUTBOX_FOLDER = "outbox"
+MAX_WAITING_UPDATES = 8  # of one sender
 _LENGTH_BYTES = 4  # a message file: length of the encrypted head, head, encrypted payload
 T = TypeVar("T")
 
@@ -155,6 +158,7 @@ class Host:
         self._writes.appendleft(partial(self._store.save_privacy, peer, step.events))
         if peer.completed > completed or isinstance(first, io.Start):
             self._writes.append(partial(self._store.save, self.name, peer.snapshot()))
+        _limit_waiting(peer.mailbox)
         headers = [update.header for update in peer.mailbox.waiting]
         step.held = frozenset((h.sender, number_message(h.incarnation, h.seq)) for h in headers)
         if isinstance(peer, Twin) and peer.settings.pace.lockstep and not peer.current_round:
@@ -263,6 +267,15 @@ def raise_returned(result: Any) -> Any:
     if isinstance(result, P2pftlError):
         raise result
     return result
+
+
+def _limit_waiting(mailbox: Mailbox) -> None:
+    """Keep each sender's newest updates only, so that no member can fill the memory."""
+    kept: Counter[str] = Counter()
+    for update in sorted(mailbox.waiting, key=lambda update: update.sort_key, reverse=True):
+        kept[update.header.sender] += 1
+        if kept[update.header.sender] > MAX_WAITING_UPDATES:
+            mailbox.take(partial(operator.is_, update))
 
 
 def _describe_again(twin: Twin, now: float) -> list[events.Event]:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from p2pftl import events
 from p2pftl.live.network.status import Scores, TwinStatus
 from p2pftl.live.node.node import Node
+from p2pftl.metrics import MetricSet
 from p2pftl.world.topology import CLOUD
 
 OUTAGE = "outage"
+MIRROR_SECONDS = 0.5
+MAX_SCORE = 1e6
 
 
 class Mirror:
@@ -25,7 +30,8 @@ class Mirror:
         self, node: Node, planned: events.RunPlanned, earlier: Iterable[events.Event]
     ) -> None:
         self.node = node
-        self._keys = [metric["key"] for metric in planned.metrics]
+        self._metrics = list(MetricSet.from_list(planned.metrics))
+        self._mirrored_at: dict[str, float] = {}
         self._classes = len(planned.classes)
         self._reported: dict[str, events.TwinReported] = {}
         self._scored: dict[str, int] = {}
@@ -84,9 +90,21 @@ class Mirror:
             if status is None:
                 unheard = events.TwinReported(t=t, twin=name, site=card.site, state="not heard")
                 yield from self._report(unheard)
-            else:
+            elif self._is_due(name, status):
                 yield from self._mirror_twin(t, name, card.site, status)
         yield from self._list_link_problems(t)
+
+    def _is_due(self, name: str, status: TwinStatus) -> bool:
+        """Limit how often a status is recorded, so that no member can fill this site's disk."""
+        now, has_finished = (
+            time.monotonic(),
+            status.state == "done" and name not in (*self._done, CLOUD),
+        )
+        is_urgent = name in self.node.drivers or has_finished
+        if not is_urgent and now < self._mirrored_at.get(name, -math.inf) + MIRROR_SECONDS:
+            return False
+        self._mirrored_at[name] = now
+        return True
 
     def _list_member_changes(self, t: float) -> Iterator[events.Event]:
         members = self.node.members
@@ -121,6 +139,7 @@ class Mirror:
     ) -> Iterator[events.Event]:
         rounds, last = self.node.outline.rounds, self._reported.get(name)
         is_own, completed = name in self.node.drivers, min(status.round, rounds)
+        partners = tuple(sorted(self.node.outline.receivers.keys() & {*status.partners}))
         for scores in () if is_own or name == CLOUD else status.scores:
             if self._scored.get(name, -1) < scores.round < rounds:
                 metrics = self._select_metrics(scores)
@@ -131,14 +150,14 @@ class Mirror:
             events.TwinReported(
                 t=t, twin=name, site=site, state=status.state, round=completed, train=status.train,
                 test=status.scores[-1].images if status.scores else 0,
-                bytes_sent=status.bytes_sent, partners=status.partners,
+                bytes_sent=status.bytes_sent, partners=partners,
             )
         )  # fmt: skip
         if is_own or name == CLOUD:
             return
         if completed > (last.round if last else 0):
             sent = status.bytes_sent - (last.bytes_sent if last else 0)
-            heard = len(status.partners)
+            heard = len(partners)
             yield events.RoundDone(
                 t=t, twin=name, round=completed - 1, bytes_sent=sent, heard=heard
             )
@@ -150,7 +169,11 @@ class Mirror:
             yield event
 
     def _select_metrics(self, scores: Scores) -> dict[str, object]:
-        metrics: dict[str, object] = {key: scores.metrics.get(key) for key in self._keys}
+        metrics: dict[str, object] = {}
+        for metric in self._metrics:
+            value = scores.metrics.get(metric.key)
+            low, high = (0.0, 1.0) if metric.is_share else (-MAX_SCORE, MAX_SCORE)
+            metrics[metric.key] = value if value is not None and low <= value <= high else None
         if {len(scores.confusion), *map(len, scores.confusion)} == {self._classes}:
             metrics["confusion"] = scores.confusion
         return metrics
