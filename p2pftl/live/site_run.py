@@ -15,7 +15,7 @@ import psutil
 
 from p2pftl import codes, events
 from p2pftl.atomic_write import write_atomically
-from p2pftl.errors import P2pftlError
+from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.live.admission import Admission
 from p2pftl.live.live_run import Hosts, LiveResults, open_hosts
 from p2pftl.live.live_scenario import make_live_factory
@@ -192,12 +192,15 @@ class _SiteRun:
             self.admission.consent.refresh(self.node.members)
             write_results(self.folder, outcome, None, self.executor, wall)
             raise outcome.error
+        ends = self.admission.file.terms.ends
+        if self._is_over and not self.node.started.is_set():
+            problem = f"the federation ended on {ends}, before its first round"
+            raise UsageError(codes.FEDERATION_ENDED, problem, fix="ask the organiser for a new one")
         if self.plan and self.node.started.is_set():
             code = finish_run(self.folder, outcome, None, self.executor, wall, "")
         if self._saved_models and self.plan and self.plan.whole.scenario.models != "none":
             print_text(f"models {self.folder / 'models'}")
-        has_ended = get_today() > self.admission.file.terms.ends
-        if self._is_over and (has_ended or not self.node.presence.list_unfinished()):
+        if self._is_over and (get_today() > ends or not self.node.presence.list_unfinished()):
             (self.folder / FINISHED_FILE).touch()
         return code
 

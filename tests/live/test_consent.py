@@ -302,6 +302,16 @@ def test_a_new_member_needs_each_operators_confirmation(desk: Path) -> None:
     assert read_error(p2pftl(desk, *join, "--site=south/site")).startswith(codes.NOT_A_MEMBER)
 
 
+def test_a_federation_that_ends_before_its_first_round_says_so(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pftl.live.site_run.get_today", lambda: date(9999, 1, 1))
+    command = ("run", "lung.federation", "--site=west/site", "--executor=local")
+    for _ in range(2):
+        result = p2pftl(desk, *command, "--accept", get_fingerprint(desk))
+        assert read_error(result).startswith(codes.FEDERATION_ENDED)
+
+
 def test_an_ended_federation_and_another_version_are_refused(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
