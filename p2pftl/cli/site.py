@@ -344,7 +344,7 @@ def _ask(rows: Sequence[tuple[str, str]], accept: str | None, subject: str) -> s
     _print_rows(rows, stderr=True)
     if accept is not None or not (sys.stdin and sys.stdin.isatty()):
         return accept or ""
-    print(f"To agree, type the fingerprint of {subject}: ", end="", file=sys.stderr, flush=True)
+    print_text(f"To agree, type the fingerprint of {subject}:", sys.stderr)
     return sys.stdin.readline().strip()
 
 

@@ -623,7 +623,10 @@ def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: No
         f"messages.{key}" for key in document["messages"]
     }
     # these only with their section of the scenario, where they are tested
-    assert top == flat | {"source", "attackers", "privacy", "secure_aggregation"}
+    assert top == flat | {"source", "attackers", "privacy", "secure_aggregation"} | {
+        "sites",
+        "messages.queued",
+    }
     for title, part in (
         ("twins.NAME", document["twins"]["ct-01"]),
         ("cloud", document["cloud"]),
