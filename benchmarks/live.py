@@ -1,11 +1,12 @@
 """Measure live mode, through the command line. Each site is a process of its own.
 
 round     wall time of a round of `run --live`, against the same round in the simulator
+large     the same with ResNet-18, whose messages have 45 MB
 nodes     12 nodes on this machine, one of them the relay of all others
 memory    peak memory of the gateways with a model of 400 MB; needs about 16 GB
 predict   duration and bytes of `measured.yaml` against the live run; needs root and iproute2
 
-python -m benchmarks.live round|nodes|memory|predict [--repeats 3] [--out FILE.json]
+python -m benchmarks.live round|large|nodes|memory|predict [--repeats 3] [--out FILE.json]
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -64,27 +66,26 @@ def time_rounds(run: Path) -> float:
     return (ends[max(ends)] - ends[1]) / (max(ends) - 1)
 
 
-def measure_round(folder: Path, repeats: int) -> Iterator[Row]:
-    for work in (Workload("M1", 4, rounds=22), Workload("R18", 3, rounds=8, images=128)):
-        write_noise(folder / "noise.npz", work)
-        (folder / "s.yaml").write_text(yaml.safe_dump(scenario(work, folder / "noise.npz")))
-        seconds: dict[str, list[float]] = {"simulated": [], "live": []}
-        for _ in range(repeats):
-            for name, options in (("simulated", []), ("live", ["--live"])):
-                call(folder, "run", "s.yaml", "--out", name, "--force", *options)
-                seconds[name].append(time_rounds(folder / name))
-        models = [
-            [twin["model"] for twin in read_summary(folder / name)["twins"].values()]
-            for name in seconds
-        ]
-        ratios = [live / simulated for simulated, live in zip(*seconds.values(), strict=True)]
-        yield {
-            "model": work.model,
-            "twins": work.twins,
-            **{name: round(median(values), 3) for name, values in seconds.items()},
-            "ratios": [round(ratio, 2) for ratio in sorted(ratios)],
-            "same_models": models[0] == models[1],
-        }
+def measure_round(work: Workload, folder: Path, repeats: int) -> Iterator[Row]:
+    write_noise(folder / "noise.npz", work)
+    (folder / "s.yaml").write_text(yaml.safe_dump(scenario(work, folder / "noise.npz")))
+    seconds: dict[str, list[float]] = {"simulated": [], "live": []}
+    for _ in range(repeats):
+        for name, options in (("simulated", []), ("live", ["--live"])):
+            call(folder, "run", "s.yaml", "--out", name, "--force", *options)
+            seconds[name].append(time_rounds(folder / name))
+    models = [
+        [twin["model"] for twin in read_summary(folder / name)["twins"].values()]
+        for name in seconds
+    ]
+    ratios = [live / simulated for simulated, live in zip(*seconds.values(), strict=True)]
+    yield {
+        "model": work.model,
+        "twins": work.twins,
+        **{name: round(median(values), 3) for name, values in seconds.items()},
+        "ratios": [round(ratio, 2) for ratio in sorted(ratios)],
+        "same_models": models[0] == models[1],
+    }
 
 
 def federate(folder: Path, work: Workload, places: Mapping[str, str], **changes: Any) -> list[str]:
@@ -144,7 +145,7 @@ def measure_nodes(folder: Path, repeats: int) -> Iterator[Row]:
     summaries = [read_summary(find_run(folder, name)) for name in places]
     yield {
         "nodes": len(places),
-        "finished": sum(twin["rounds"] == work.rounds for twin in summaries[0]["twins"].values()),
+        "finished": sum(t["rounds"] == work.rounds for s in summaries for t in s["twins"].values()),
         "refused": sum(summary["messages"]["refused"] for summary in summaries),
         "seconds": round(time.monotonic() - began),
         "seconds_per_round": round(time_rounds(find_run(folder, "s01")), 2),
@@ -234,7 +235,8 @@ def predict_run(folder: Path, outage: float) -> Row:
 
 
 BENCHMARKS: dict[str, Callable[[Path, int], Iterator[Row]]] = {
-    "round": measure_round,
+    "round": partial(measure_round, Workload("M1", 4, rounds=22)),
+    "large": partial(measure_round, Workload("R18", 3, rounds=8, images=128)),
     "nodes": measure_nodes,
     "memory": measure_memory,
     "predict": measure_prediction,
