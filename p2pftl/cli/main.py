@@ -8,6 +8,7 @@ commands that need them.
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import re
 import signal
@@ -477,6 +478,7 @@ def main() -> None:
     """Run the command line and exit the process."""
     # thread pools of numpy and torch gain nothing here, and their threads would take our signals
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+    gc.freeze()  # what was imported lives to the end, so no collection needs to visit it
     code: Any = 1
     try:
         app(prog_name="p2pftl")

@@ -12,7 +12,6 @@ import typer
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.errors import UsageError
-from p2pftl.registry import find_policy
 from p2pftl.terminal_text import format_count, print_text
 
 Trust = Annotated[
@@ -125,6 +124,7 @@ def export(
         problem = "--to exports curves; --format, --twin, --best and --out are for models"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="export them with a command each")
     else:
+        from p2pftl.registry import find_policy
         from p2pftl.trackers.export import export_run
 
         tracker = find_policy("sink", to.value)(**({"uri": uri} if uri else {}))
