@@ -21,7 +21,7 @@ $(READY): pyproject.toml constraints.txt
 	touch $@
 
 $(DEV): $(READY)
-	$(INSTALL) --editable '.[compressed,dev]'
+	$(INSTALL) --editable '.[compressed,pretrained,dev]'
 	touch $@
 
 run: $(READY)
