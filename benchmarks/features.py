@@ -20,12 +20,15 @@ import numpy as np
 
 from benchmarks.results import save
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import FeatureCache, Recipe
+from p2pftl.learning.config import FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Head
 from p2pftl.params import Vector
+from p2pftl.tasks.classification.policy import Classification
 from p2pftl.tasks.classification.task import ClassificationTask
 
 SIDE, CLASSES, SEED = 64, 2, 1
@@ -33,7 +36,7 @@ RECIPE = Recipe(lr=0.01, momentum=0.0, batch=32)
 
 
 def tasks(
-    model: Model, twins: int, images: int, settings: FeatureCache
+    model: FlatModule, twins: int, images: int, settings: FeatureCache
 ) -> list[ClassificationTask]:
     """Twins with `images` noise images each, and as many in common to be scored on."""
     draws = np.random.default_rng(SEED)
@@ -56,7 +59,8 @@ def tasks(
             Head(),
             SEED,
             CLASSES,
-            features,
+            policy=Classification(),
+            features=features,
         )
         for k, own in enumerate(cohorts[:-1])
     ]
@@ -80,7 +84,7 @@ def measure(backbone: str, twins: int, images: int, rounds: int) -> list[dict[st
         AssertionError: if their models differ
     """
     prepare_torch()
-    model = Model(ModelSpec(backbone), CLASSES, SEED)  # type: ignore[arg-type]
+    model = build_model(ModelSpec(backbone), CLASSES, SEED)  # type: ignore[arg-type]
     ways = {"recomputed": FeatureCache(cache=False), "kept": FeatureCache()}
     crews = {way: tasks(model, twins, images, settings) for way, settings in ways.items()}
     vectors = {way: [task.initial_parameters() for task in crew] for way, crew in crews.items()}

@@ -22,17 +22,18 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from benchmarks.nets import Normalised
 from benchmarks.results import save
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Backbone, Compute, Precision, Recipe
-from p2pftl.learning.metrics import score_model
-from p2pftl.learning.networks.backbones import build_network
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.config import Backbone, Compute, ModelSpec, Precision, Recipe
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.networks.backbones import build_backbone
+from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.precision import detect_bf16_instructions, resolve_compute
 from p2pftl.learning.optimizer import FlatOptimizer
-from p2pftl.learning.training import fit_model
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
+from p2pftl.tasks.classification.policy import Classification
+from p2pftl.tasks.classification.task import ClassificationTask
 
 BATCH, SIDE, CLASSES = 32, 64, 2
 RECIPE = Recipe(lr=0.01, momentum=0.0)
@@ -41,12 +42,8 @@ Way = Callable[[], object]
 
 def floor(backbone: Backbone) -> tuple[Way, Way]:
     """Training step and scoring as torch comes."""
-    built = build_network(ModelSpec(backbone), CLASSES)
     torch.manual_seed(0)
-    for part in built.module.to_empty(device="cpu").modules():
-        if callable(fill := getattr(part, "reset_parameters", None)):
-            fill()
-    net = Normalised(built.module, built.mean, built.std)
+    net = build_backbone(ModelSpec(backbone), CLASSES)
     optimizer = torch.optim.SGD(net.parameters(), RECIPE.lr)
     images, labels = batch()
 
@@ -66,7 +63,7 @@ def floor(backbone: Backbone) -> tuple[Way, Way]:
 
 def ours(backbone: Backbone, precision: Precision) -> tuple[Way, Way]:
     """Training step and scoring as p2pftl does them."""
-    model = Model(ModelSpec(backbone), CLASSES, 0, Compute(precision, "cpu"))
+    model = build_model(ModelSpec(backbone), CLASSES, 0, Compute(precision, "cpu"))
     descent = FlatOptimizer(RECIPE, RECIPE.lr, model.flat, model.grad)
     images, labels = batch()
 
@@ -79,7 +76,7 @@ def ours(backbone: Backbone, precision: Precision) -> tuple[Way, Way]:
     def scored() -> Tensor:
         model.freeze()
         with torch.no_grad():
-            return model(images)
+            return model(images)  # type: ignore[no-any-return]
 
     return train, scored
 
@@ -150,21 +147,13 @@ def accuracy(backbone: Backbone, seeds: int, epochs: int) -> list[dict[str, Any]
         train, test = discs(256, 32, 2 * seed), discs(1000, 32, 2 * seed + 1)
         row: dict[str, Any] = {"part": "accuracy", "backbone": backbone, "seed": seed}
         for precision in get_args(Precision):
-            model = Model(ModelSpec(backbone), CLASSES, seed, Compute(precision, "cpu"))
-            lesson = Full().plan(0, model.layout)
-            recipe = Recipe(lr=0.02, epochs=epochs)
-            done = fit_model(
-                model,
-                model.to_vector(),
-                train,
-                recipe,
-                lesson,
-                Full(),
-                seed=seed,
-                twin="a",
-                round=0,
+            model = build_model(ModelSpec(backbone), CLASSES, seed, Compute(precision, "cpu"))
+            start, recipe = model.to_vector(), Recipe(lr=0.02, epochs=epochs)
+            cohorts, now = {"train": train, "test": test}, CurrentData()
+            task = ClassificationTask(
+                "a", model, start, cohorts, recipe, Full(), seed, CLASSES, policy=Classification()
             )
-            found = score_model(model, done.vector, test, CLASSES)
+            found = task.score(task.train_locally(start, 0, now, None).vector, "test", now, 0)
             row |= {
                 f"{precision}_percent": 100 * (found["accuracy"] or 0.0),
                 f"{precision}_auroc": found["auroc"],

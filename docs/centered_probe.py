@@ -22,8 +22,7 @@ from torchvision.models import squeezenet1_1
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.sources.images import Images
-from p2pftl.learning.networks.backbones import IMAGENET_MEAN, IMAGENET_STD
-from p2pftl.learning.networks.models import Normalise
+from p2pftl.learning.networks.inputs import IMAGENET_MEAN, IMAGENET_STD, Normalise
 
 LEVELS = {2: 64, 5: 128, 8: 256, 10: 384, 12: 512}  # layer of SqueezeNet: its channels
 WIDTH = sum(LEVELS.values())
@@ -70,7 +69,7 @@ def save_centered_weights(pretrained: Path, public: Cohort, out: Path) -> None:
     """
     body, weights = CenteredFeatures().eval(), load_file(pretrained)
     body.features.load_state_dict({k: weights[f"features.{k}"] for k in body.features.state_dict()})
-    normalise = Normalise(torch.tensor(IMAGENET_MEAN), torch.tensor(IMAGENET_STD))
+    normalise = Normalise(IMAGENET_MEAN, IMAGENET_STD)
     images = torch.from_numpy(public.images(slice(None)))
     body.center = torch.cat([body(normalise(batch)) for batch in images.split(16)]).mean(0)
     save_file(body.state_dict(prefix="body."), out)

@@ -123,7 +123,7 @@ class _ObjectivePart(Objective):
 
     def __init__(self, whole: Objective, rows: RowIndices) -> None:
         self._whole, self._rows = whole, rows
-        self.max_gradient_norm = whole.max_gradient_norm  # type: ignore[misc]
+        self.max_gradient_norm = whole.max_gradient_norm
 
     def __len__(self) -> int:
         return len(self._rows)

@@ -99,7 +99,7 @@ class TrainedModel:
     def _probe(self, answer: Callable[[Tensor], object]) -> list[Tensor]:
         import torch
 
-        from p2pftl.learning.networks.flat_module import iterate_tensors
+        from p2pftl.learning.networks.structure import iterate_tensors
 
         with torch.no_grad():
             return list(iterate_tensors(answer(draw_probes(self.task, self.data))))

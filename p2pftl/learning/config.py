@@ -52,6 +52,7 @@ class ModelSpec:
             is the mean over the image of the output of every group, scaled to a root mean square of
             1, and the head is one linear layer (Head2Toe, Evci et al. 2022)
         volume_slices: slices of an input if it is a volume, else 0; not a key of the file
+        image_size: side of the images in pixels; not a key of the file
     """
 
     backbone: Backbone = "compact"
@@ -60,6 +61,7 @@ class ModelSpec:
     head: bool = False
     embedding: Embedding = "last"
     volume_slices: int = field(default=0, kw_only=True, metadata={"key": False})
+    image_size: int = field(default=0, kw_only=True, compare=False, metadata={"key": False})
     metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
 
     @property
@@ -93,7 +95,6 @@ class CustomModelSpec(ModelSpec):
         arguments: arguments of the class or function, as a JSON object; not a key of the file,
             which has them beside the other keys
         file: Python file that defines it, null for an installed package; not a key of the file
-        image_size: side of the images in pixels; not a key of the file
     """
 
     backbone: str = field(default="", metadata={"key": False})  # type: ignore[assignment]
@@ -105,7 +106,6 @@ class CustomModelSpec(ModelSpec):
     output: str | int | None = None
     arguments: str = field(default="{}", metadata={"key": False})
     file: NetworkFile | None = field(default=None, metadata={"key": False})
-    image_size: int = field(default=0, metadata={"key": False})
 
     def __post_init__(self) -> None:
         """Check that `mean` and `std` are for the same channels.
@@ -211,10 +211,11 @@ class FeatureCache:
     Attributes:
         cache: whether to cache features
         memory: memory for cached features, MB per process
-        spill: whether to write features to temporary files when the memory is full; else they are
-            dropped
+        disk: whether to keep what a pretrained, frozen backbone makes of each image on disk, for
+            later runs, seeds and methods: in the folder `features` of $P2PFTL_CACHE, else of
+            ~/.cache/p2pftl. Features are patient data
     """
 
     cache: bool = True
     memory: Annotated[float, Interval(ge=0, le=1_000_000)] = 1000.0
-    spill: bool = False
+    disk: bool = True

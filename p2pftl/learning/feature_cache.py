@@ -1,16 +1,16 @@
 """Cache the output of frozen layers instead of computing it again.
 
-What a network returns for one image depends on the size of its batch (torch chooses other kernels),
-but not on the other images in it or on its position. So frozen layers always see batches of the
-same size, and a cached feature is equal, bit for bit, to a newly computed one. The cache changes
-how long a run takes, and nothing else.
+An image is recognised by its content. What a network returns for it depends on the size of its
+batch (torch chooses other kernels), but not on the other images in it or on its position. So frozen
+layers always see batches of the same size, and a cached feature is equal, bit for bit, to a newly
+computed one. The cache changes how long a run takes, and nothing else.
 """
 
 from __future__ import annotations
 
 import hashlib
 import weakref
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,265 +20,220 @@ import torch
 from torch import Tensor
 
 from p2pftl.data.cohort import Cohort
+from p2pftl.learning.augmentation import ImageMoves
 from p2pftl.learning.config import FeatureCache
-from p2pftl.learning.feature_store import CacheStats, FeatureStore
-from p2pftl.learning.networks.models import Model
-from p2pftl.params import Ranges, Vector
+from p2pftl.learning.feature_store import ENTRY_BYTES, CacheStats, DiskStore, MemoryStore
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.trial import draw_noise
+from p2pftl.params import Ranges, Vector, gather_ranges
 
-Rows = npt.NDArray[np.int64] | slice
-Images = npt.NDArray[np.float32]
+Rows = npt.NDArray[np.int64]
 
-FEATURE_BATCH_SIZE = 16
-"""Images per batch of the frozen layers in training; the last one is padded with black images."""
-
-
-def choose_feature_batch(dimensions: int) -> int:
-    """Return the batch size of the frozen layers in training, for images (2) or volumes (3)."""
-    return FEATURE_BATCH_SIZE if dimensions == 2 else 1
+SMALL_IMAGE = 128  # pixels; larger images use a core well in small batches
+FILE_ROWS = 128  # images that are computed before they are stored
+_MEGABYTE = 1_000_000
 
 
 @dataclass(frozen=True)
-class FeatureRequest:
-    """Images of a cohort and the number of frozen layer groups they go through.
+class View:
+    """The images of a cohort, as they are or with one fixed augmentation.
 
     Attributes:
-        depth: layer groups 0..depth-1 are frozen
-        read: returns the images of some rows if they are not `cohort.images` (augmentation)
-        view: key that identifies what `read` returns
-        shared: whether twins with other depths use this cohort too
+        moves: shift and flip of each image
+        name: identifies `moves` among those of the cohort
     """
 
     cohort: Cohort
-    depth: int
-    read: Callable[[Rows], Images] | None = None
-    view: Hashable = None
-    shared: bool = False
+    moves: ImageMoves | None = None
+    name: Hashable = None
 
-    def images(self, rows: Rows) -> Images:
-        """Return images [B, 1, H, W], float32 in [0, 1]."""
-        return self.cohort.images(rows) if self.read is None else self.read(rows)
+    def read(self, rows: Rows) -> Tensor:
+        """Return images [B, 1, ...], float32 in [0, 1]."""
+        images = self.cohort.images(rows)
+        return torch.from_numpy(self.moves.select(rows).apply(images) if self.moves else images)
 
 
 class CachedFeatures:
-    """Cached features of the cohorts in one process, under the frozen layers of its model.
+    """The features of one network, shared by the twins of a process.
 
-    An entry is valid for the same cohort object, view, depth and frozen values (norm statistics
-    included), and is deleted with its cohort. Features of a cohort at another depth replace the old
-    ones, unless the cohort is shared.
+    Args:
+        folder: where the input of the head is kept for later runs while the body has its present
+            values; None for nowhere
     """
 
-    def __init__(self, model: Model, settings: FeatureCache, folder: Path | None = None) -> None:
-        """Create an empty cache.
+    def __init__(
+        self, network: FlatModule, settings: FeatureCache, folder: Path | None = None
+    ) -> None:
+        self.network, self.stats = network, CacheStats()
+        self.memory = MemoryStore(round(settings.memory * _MEGABYTE) * settings.cache, self.stats)
+        self._folder = folder if settings.cache and settings.disk else None
+        self._frozen: dict[int, tuple[Ranges, Vector, bytes]] = {}
+        self._image_keys: dict[Hashable, list[bytes]] = {}
+        self._probes: dict[Hashable, Tensor] = {}
+        self._disks: dict[Hashable, DiskStore] = {}
+        head = network.layout.depth - 1
+        self._initial = (head, self._hash_frozen_values(head)) if self._folder else None
 
-        Args:
-            model: the model whose frozen layers are run
-            settings: memory limit, and whether to spill to disk
-            folder: folder for spilled features, see `FeatureStore`
+    def freeze(self, groups: int) -> FrozenLayers:
+        """Return as many of the first layer groups as can be run alone, with their present values.
+
+        They must stay in evaluation mode and unchanged while the result is used.
         """
-        self.model = model
-        self._store = FeatureStore(settings, folder)
-        self._entries: dict[Hashable, _CacheEntry] = {}
-        # depth -> the frozen values seen last, and their hash
-        self._frozen: dict[int, tuple[list[Vector], bytes]] = {}
-        self._ranges: dict[int, Ranges] = {}
-        self._sizes: dict[Hashable, int] = {}
+        depth = self.network.nearest_cut(groups)
+        values = self._hash_frozen_values(depth) if depth and self.is_enabled else b""
+        return FrozenLayers(self, depth, values)
 
     @property
-    def stats(self) -> CacheStats:
-        return self._store.stats
+    def is_enabled(self) -> bool:
+        """Whether the settings allow anything to be stored."""
+        return bool(self.memory.budget or self._folder)
 
-    def row_reader(
-        self, request: FeatureRequest, vector: Vector
-    ) -> Callable[[npt.NDArray[np.int64]], Tensor]:
-        """Return a function that gives the features of any rows of the cohort, for local training.
+    def list_keys(self, view: View) -> list[bytes]:
+        """Return the hash of each image of a view; they are kept as long as its cohort lives."""
+        key = id(view.cohort), view.name
+        if key not in self._image_keys:
+            rows = np.arange(len(view.cohort))
+            parts = (view.read(rows[part]) for part in view.cohort.split_for_inference())
+            self._image_keys[key] = [digest for part in parts for digest in _hash_images(part)]
+            weakref.finalize(view.cohort, self._image_keys.pop, key, None)
+        return self._image_keys[key]
 
-        The model must hold `vector`, at least in its frozen layers, and these must be in evaluation
-        mode.
-        """
-        batch = choose_feature_batch(request.cohort.pixels.ndim - 1)
-        layouts, matrix = self._get_or_compute(request, vector, batch, padded=True)
-        if matrix is None:
-            return lambda rows: self.compute(request.images(rows), request.depth)
-        layout, cached = layouts[batch], matrix
-        return lambda rows: layout.restore(cached.index_select(0, torch.from_numpy(rows)))
+    @torch.no_grad()
+    def probe(self, depth: int, shape: tuple[int, ...]) -> Tensor:
+        """Return the features of one image of noise, as they were at the first call."""
+        if (depth, shape) not in self._probes:
+            noise = draw_noise(torch.empty(1, *shape))
+            self._probes[depth, shape] = self.network.forward_until(noise, depth)[0].cpu()
+        return self._probes[depth, shape]
 
-    def iterate_blocks(
-        self, request: FeatureRequest, vector: Vector, block: int
-    ) -> Iterator[Tensor]:
-        """Yield the features of the whole cohort in order, for a score.
+    def open_disk(self, layers: FrozenLayers, shape: tuple[int, ...]) -> DiskStore | None:
+        """Return the store for inputs of a shape, None if these features are not kept on disk."""
+        if self._folder is None or (layers.depth, layers.values) != self._initial:
+            return None
+        if shape not in self._disks:
+            # The answer to noise changes with the code, the preprocessing and the processor.
+            with torch.no_grad():
+                noise = draw_noise(torch.empty(1, *shape))
+                probe = self.network.forward_until(noise, layers.depth).float().cpu()
+            self._probes.setdefault((layers.depth, shape), probe[0])
+            facts = f"{shape} {self.network.compute} {torch.__version__}".encode()
+            parts = (self.network.constants_digest, layers.values, probe.numpy().tobytes(), facts)
+            name = hashlib.sha256(b"".join(parts)).hexdigest()[:32]
+            self._disks[shape] = DiskStore(self._folder / name)
+        return self._disks[shape]
 
-        Args:
-            block: images per block; the last block may be smaller
-        """
-        layouts, matrix = self._get_or_compute(request, vector, block, padded=False)
-        for part in _split_blocks(len(request.cohort), block):
-            if matrix is None:
-                layout, rows = _run_frozen_layers(self.model, request.images(part), request.depth)
-            else:
-                layout, rows = layouts[part.stop - part.start], matrix[part]
-            yield layout.restore(rows)
-
-    def compute(self, images: Images, depth: int) -> Tensor:
-        """Return the features of images [B, 1, H, W] without caching them."""
-        batch = choose_feature_batch(images.ndim - 2)
-        blocks = [
-            _run_frozen_layers(self.model, images[part], depth, batch)
-            for part in _split_blocks(len(images), batch)
-        ]
-        layout, _ = blocks[0]
-        return layout.restore(torch.cat([rows for _, rows in blocks]))
-
-    def _get_or_compute(
-        self, request: FeatureRequest, vector: Vector, block: int, *, padded: bool
-    ) -> tuple[dict[int, _FeatureLayout], Tensor | None]:
-        """Return the features of a cohort from the cache, or compute and cache them.
-
-        The matrix is None if there is no room for it.
-        """
-        if self._store.disabled:
-            return {}, None
-        cohort, depth = request.cohort, request.depth
-        key = (id(cohort), request.view, block, padded, depth if request.shared else None)
-        frozen = self._hash_frozen_values(vector, depth)
-        entry = self._entries.get(key)
-        if entry is not None and entry.matches(request, frozen):
-            matrix = self._store.get(key)
-            if matrix is not None:
-                return entry.layouts, matrix
-        self._forget(key)
-        layouts: dict[int, _FeatureLayout] = {}
-        parts = self._compute_parts(
-            request, block if padded else 0, _split_blocks(len(cohort), block), layouts
-        )
-        matrix = self._store.put(key, parts, len(cohort), self._row_bytes(request))
-        if matrix is not None:
-            reference = weakref.ref(cohort, self._forget_callback(key))
-            self._entries[key] = _CacheEntry(reference, depth, frozen, layouts)
-        return layouts, matrix
-
-    def _compute_parts(
-        self,
-        request: FeatureRequest,
-        pad_to: int,
-        parts: list[slice],
-        layouts: dict[int, _FeatureLayout],
-    ) -> Iterator[Tensor]:
-        """Yield the features of each part as a matrix, and add its layout to `layouts`."""
-        for part in parts:
-            images = request.images(part)
-            layout, rows = _run_frozen_layers(self.model, images, request.depth, pad_to)
-            layouts[pad_to or len(rows)] = layout
-            yield rows
-
-    def _hash_frozen_values(self, vector: Vector, depth: int) -> bytes:
-        """Return the hash of the frozen values.
+    def _hash_frozen_values(self, depth: int) -> bytes:
+        """Return the hash of the values that the first layer groups have in the vector.
 
         They rarely change, and comparing them with the last ones is much faster than hashing.
         """
-        layout = self.model.layout
-        if depth not in self._ranges:
-            self._ranges[depth] = layout.ranges(layout.names_in_groups(0, depth - 1))
-        frozen = [vector[start:stop] for start, stop in self._ranges[depth]]
-        last = self._frozen.get(depth)
-        if last is None or not all(map(_same_bytes, last[0], frozen)):
-            digest = hashlib.sha256()
-            for piece in frozen:
-                digest.update(piece.data)
-            last = self._frozen[depth] = ([piece.copy() for piece in frozen], digest.digest())
-        return last[1]
-
-    def _row_bytes(self, request: FeatureRequest) -> int:
-        """Return the bytes of one image's features, measured once with a black image."""
-        depth, size = request.depth, request.cohort.pixels.shape[1:]
-        if (depth, size) not in self._sizes:
-            black = np.zeros((1, 1, *size), np.float32)
-            _, rows = _run_frozen_layers(self.model, black, depth)
-            self._sizes[depth, size] = rows.nbytes
-        return self._sizes[depth, size]
-
-    def _forget(self, key: Hashable) -> None:
-        self._entries.pop(key, None)
-        self._store.drop(key)
-
-    def _forget_callback(self, key: Hashable) -> Callable[[weakref.ref[Cohort]], None]:
-        """Return a callback that deletes the entry `key`, without keeping this cache alive."""
-        reference = weakref.WeakMethod(self._forget)
-
-        def forget(_: weakref.ref[Cohort]) -> None:
-            if (method := reference()) is not None:
-                method(key)
-
-        return forget
+        layout, last = self.network.layout, self._frozen.get(depth)
+        ranges = last[0] if last else layout.ranges(layout.names_in_groups(0, depth - 1))
+        values = gather_ranges(self.network.view_vector(), ranges)
+        if last is None or not np.array_equal(last[1].view(np.int32), values.view(np.int32)):
+            last = self._frozen[depth] = ranges, values, hashlib.sha256(values.data).digest()
+        return last[2]
 
 
 @dataclass(frozen=True)
-class _FeatureLayout:
-    """Memory layout of one image's features.
+class FrozenLayers:
+    """The first layer groups of a network, with fixed values.
+
+    All methods return the input of `FlatModule.forward_from` for `depth`; with depth 0 the images.
 
     Attributes:
-        shape: shape without the batch
-        strides: strides without the batch, in elements
+        depth: number of layer groups
+        values: hash of their values in the vector
     """
 
-    shape: tuple[int, ...]
-    strides: tuple[int, ...]
-    device: torch.device
-
-    def restore(self, rows: Tensor) -> Tensor:
-        """Return the features from a contiguous matrix with one row per image.
-
-        Shape and strides are the same as in the network's own output.
-        """
-        strides = (rows.shape[1], *self.strides)
-        return rows.to(self.device).as_strided((len(rows), *self.shape), strides)
-
-
-@dataclass(frozen=True)
-class _CacheEntry:
-    """What cached features are valid for.
-
-    Attributes:
-        depth: number of frozen layer groups
-        frozen: hash of the frozen values
-        layouts: layout of the features for each batch size
-    """
-
-    cohort: weakref.ref[Cohort]
+    cache: CachedFeatures
     depth: int
-    frozen: bytes
-    layouts: dict[int, _FeatureLayout]
+    values: bytes
 
-    def matches(self, request: FeatureRequest, frozen: bytes) -> bool:
-        same_layers = (self.depth, self.frozen) == (request.depth, frozen)
-        return same_layers and self.cohort() is request.cohort
+    def compute(self, inputs: Tensor) -> Tensor:
+        """Return the features of inputs [B, ...] that will not come again."""
+        return self._stack(self._run(inputs)) if self.depth else inputs
+
+    def look_up(self, inputs: Tensor) -> Tensor:
+        """Return the features of inputs [B, ...], from the cache where they are in it."""
+        if not (self.depth and self.cache.is_enabled):
+            return self.compute(inputs)
+        keys, shape = _hash_images(inputs), tuple(inputs.shape[1:])
+        return self._stack(self._fetch(keys, shape, lambda rows: inputs[rows]))
+
+    def read(self, view: View, rows: Rows) -> Tensor:
+        """Return the features of some rows of a view; a cached image is not even read."""
+        if not (self.depth and self.cache.is_enabled):
+            return self.compute(view.read(rows))
+        keys, shape = self.cache.list_keys(view), (1, *view.cohort.pixels.shape[1:])
+        wanted = [keys[row] for row in rows]
+        return self._stack(self._fetch(wanted, shape, lambda part: view.read(rows[part])))
+
+    def prefetch(self, view: View) -> None:
+        """Cache the features of a whole view if they fit, so that few batches are padded."""
+        if not (self.depth and self.cache.is_enabled and len(view.cohort)):
+            return
+        shape = (1, *view.cohort.pixels.shape[1:])
+        self.cache.open_disk(self, shape)
+        size = self.cache.probe(self.depth, shape).nbytes + ENTRY_BYTES
+        if size * len(view.cohort) <= self.cache.memory.budget:
+            self._fetch(self.cache.list_keys(view), shape, lambda rows: view.read(np.array(rows)))
+
+    def _fetch(
+        self, keys: Sequence[bytes], shape: tuple[int, ...], read: Callable[[list[int]], Tensor]
+    ) -> list[Tensor]:
+        """Return the features for each key; `read` returns the inputs at positions of `keys`."""
+        cache, prefix = self.cache, (self.depth, self.values, shape)
+        stored = ((key, cache.memory.get((prefix, key))) for key in keys)
+        found = {key: features for key, features in stored if features is not None}
+        missing = {key: row for row, key in enumerate(keys) if key not in found}
+        if missing:
+            new = self._load_or_compute(missing, shape, read)
+            for key, features in new.items():
+                cache.memory.put((prefix, key), features)
+            found |= new
+        return [found[key] for key in keys]
+
+    def _load_or_compute(
+        self, rows: dict[bytes, int], shape: tuple[int, ...], read: Callable[[list[int]], Tensor]
+    ) -> dict[bytes, Tensor]:
+        disk = self.cache.open_disk(self, shape)
+        found = disk.load(rows.keys()) if disk else {}
+        self.cache.stats.loaded += len(found)
+        missing = [key for key in rows if key not in found]
+        count = FILE_ROWS if len(shape) < 4 else 1
+        for keys in (missing[start : start + count] for start in range(0, len(missing), count)):
+            new = dict(zip(keys, self._run(read([rows[key] for key in keys])), strict=True))
+            self.cache.stats.computed += len(new)
+            if disk:
+                disk.save(new)
+            found |= new
+        return found
+
+    @torch.no_grad()
+    def _run(self, inputs: Tensor) -> list[Tensor]:
+        """Return the features of each input, on the CPU; the last batch is padded with copies."""
+        network, features = self.cache.network, list[Tensor]()
+        size = _choose_batch(network, inputs)
+        for part in torch.split(inputs, size):
+            padded = part if len(part) == size else part[torch.arange(size) % len(part)]
+            features += network.forward_until(padded, self.depth)[: len(part)].cpu().unbind()
+        return features
+
+    def _stack(self, features: list[Tensor]) -> Tensor:
+        network = self.cache.network
+        return network.order_memory(torch.stack(features).to(network.device))
 
 
-def _run_frozen_layers(
-    model: Model, images: Images, depth: int, pad_to: int = 0
-) -> tuple[_FeatureLayout, Tensor]:
-    """Run images through the frozen layers in one batch, padded with black images to `pad_to`.
-
-    Returns:
-        The layout of the features, and a matrix with one row per image in memory order.
-    """
-    count = len(images)
-    if count < pad_to:
-        padding = np.zeros((pad_to - count, *images.shape[1:]), np.float32)
-        images = np.concatenate((images, padding))
-    with torch.no_grad():
-        features = model.forward_until(torch.from_numpy(images), depth)
-    order = sorted(range(1, features.dim()), key=features.stride, reverse=True)
-    if not features.permute(0, *order).is_contiguous():  # a view into something larger
-        features, order = features.contiguous(), list(range(1, features.dim()))
-    layout = _FeatureLayout(
-        tuple(features.shape[1:]), tuple(features.stride()[1:]), features.device
-    )
-    return layout, features.permute(0, *order).reshape(len(features), -1)[:count]
+def _choose_batch(network: FlatModule, inputs: Tensor) -> int:
+    """Return the number of inputs that frozen layers see at once."""
+    if inputs.dim() > 4:
+        return 1
+    side = getattr(network.module, "image_size", None)
+    side = side if isinstance(side, int) else inputs.shape[-1]
+    return 16 if side <= SMALL_IMAGE or network.device.type != "cpu" else 4
 
 
-def _same_bytes(a: Vector, b: Vector) -> bool:
-    return np.array_equal(a.view(np.int32), b.view(np.int32))
-
-
-def _split_blocks(n: int, block: int) -> list[slice]:
-    return [slice(start, min(start + block, n)) for start in range(0, n, block)]
+def _hash_images(inputs: Tensor) -> list[bytes]:
+    images = np.ascontiguousarray(inputs.numpy(force=True))
+    return [hashlib.sha256(image.data).digest() for image in images]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from typing import Any, NotRequired, TypedDict
 
 import numpy as np
@@ -12,8 +11,7 @@ import torch
 from torch import Tensor
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
-from p2pftl.learning.networks.models import Model
+from p2pftl.learning.feature_cache import CachedFeatures, View
 from p2pftl.metrics import ImageMetric, compute_metrics
 from p2pftl.params import Vector
 
@@ -59,54 +57,32 @@ class Score(TypedDict):
     extra: NotRequired[dict[str, float | None]]
 
 
-def score_model(
-    model: Model,
-    vector: Vector,
-    cohort: Cohort,
-    classes: int,
-    *,
-    features: CachedFeatures | None = None,
-    depth: int = 0,
-    shared: bool = False,
-    with_predictions: bool = False,
-) -> Score:
-    """Return the metrics of the model `vector` on `cohort`; all are None for an empty cohort.
-
-    Args:
-        model: network to compute with; its parameters are overwritten
-        features: cache for the output of the first `depth` layer groups; it does not change the
-            result
-        depth: number of frozen layer groups
-        shared: whether twins with another depth are scored on this cohort too
-        with_predictions: whether to return the predictions for the single images too
-    """
-    request = FeatureRequest(cohort, depth, shared=shared)
-    parts = list(iterate_logits(model, vector, request, features))
-    logits = torch.cat(parts) if parts else torch.empty(0, classes)
-    return score_logits(logits, cohort, with_predictions=with_predictions)
-
-
 @torch.no_grad()
 def iterate_logits(
-    model: Model, vector: Vector, request: FeatureRequest, features: CachedFeatures | None
+    features: CachedFeatures, vector: Vector, cohort: Cohort, frozen: int = 0
 ) -> Iterator[Tensor]:
-    """Yield the logits [B, classes] of a cohort batch by batch, on the CPU.
+    """Yield the logits [B, classes] of the model `vector` for a cohort, batch by batch, on the CPU.
 
     Args:
-        model: network to compute with; its parameters are overwritten
-        request: the cohort, and the number of frozen layer groups
-        features: cache for the output of these groups; it does not change the result
+        features: the network to compute with, whose parameters are overwritten, and its cache
+        frozen: number of frozen layer groups
     """
-    model.load(vector)
-    model.freeze()
-    cohort, depth = request.cohort, model.nearest_cut(request.depth)
-    if depth and features is not None and len(cohort):
-        request = replace(request, depth=depth)
-        for block in features.iterate_blocks(request, vector, cohort.inference_batch):
-            yield model.forward_from(block, depth).cpu()
-    else:
-        for rows in cohort.split_for_inference():
-            yield model(torch.from_numpy(cohort.images(rows))).cpu()
+    features.network.load(vector)
+    features.network.freeze()
+    layers, view, rows = features.freeze(frozen), View(cohort), np.arange(len(cohort))
+    layers.prefetch(view)
+    for part in cohort.split_for_inference():
+        yield features.network.forward_from(layers.read(view, rows[part]), layers.depth).cpu()
+
+
+def compute_log_priors(labels: npt.NDArray[np.int64], classes: int) -> npt.NDArray[np.float64]:
+    """Return the log of each class's share of `labels`, [classes].
+
+    Every class is counted once more than it occurs, so that none has probability 0.
+    """
+    counts = np.bincount(labels, minlength=classes) + 1.0
+    shares: npt.NDArray[np.float64] = np.log(counts / counts.sum())
+    return shares
 
 
 def score_logits(

@@ -57,7 +57,7 @@ class Objective(Protocol):
         random_purpose: name of the random numbers that torch draws (dropout, sampling)
     """
 
-    max_gradient_norm: ClassVar[float] = math.inf
+    max_gradient_norm: float = math.inf
     random_purpose: ClassVar[str] = "dropout"
 
     def __len__(self) -> int:

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from pydantic import ValidationError
 
-from p2pftl.learning.config import CustomModelSpec, ModelSpec
+from p2pftl.learning.config import ModelSpec
 from p2pftl.scenario.model_section import ModelSection
 from p2pftl.scenario.parsing.dataclass_forms import Policy, fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
@@ -42,7 +42,4 @@ def read_architecture(
         found: _Architecture = fill_form(_Architecture, value, folder)
     except ValidationError as error:
         raise explain_validation_error(error, Document(value, {(): "model file"}, {})) from None
-    model = replace(found.model, volume_slices=slices)
-    if isinstance(model, CustomModelSpec):
-        model = replace(model, image_size=size)
-    return found.task, model
+    return found.task, replace(found.model, volume_slices=slices, image_size=size)

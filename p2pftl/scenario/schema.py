@@ -443,9 +443,8 @@ class Scenario:
     def __post_init__(self) -> None:
         """Tell the network how large its inputs are."""
         source = self.data.source
-        model = replace(self.model, volume_slices=getattr(source, "volume_slices", 0))
-        if isinstance(model, CustomModelSpec):
-            model = replace(model, image_size=source.size)
+        slices = getattr(source, "volume_slices", 0)
+        model = replace(self.model, volume_slices=slices, image_size=source.size)
         object.__setattr__(self, "model", model)
 
     def build_scanner(self, twin: str) -> Scanner:

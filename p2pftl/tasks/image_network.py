@@ -1,4 +1,4 @@
-"""Build a built-in network for an image task other than classification."""
+"""Build and run the network of a task on whole images."""
 
 from __future__ import annotations
 
@@ -8,23 +8,19 @@ import torch
 from torch import Tensor, nn
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import CustomModelSpec, ModelSpec
+from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.backbones import build_backbone
-from p2pftl.learning.networks.flat_module import normalise_input
 
 
 def build_image_network(spec: ModelSpec, outputs: int) -> nn.Module:
     """Return the backbone of `spec` with `outputs` numbers for each grey image or volume.
 
-    Its initial values are torch's and torchvision's own. A network of the user's replaces the
-    smallest backbone, which only shows the shape of an answer.
+    Its initial values are torch's and torchvision's own. For a network that is not built in, it is
+    the smallest backbone, which only shows the shape of an answer.
     """
-    if isinstance(spec, CustomModelSpec):
+    if type(spec) is not ModelSpec:
         spec = ModelSpec(volume_slices=spec.volume_slices)
-    network = build_backbone(spec, outputs)
-    mean, std = (torch.tensor(part)[:, None, None] for part in (network.mean, network.std))
-    normalise_input(network.module, mean, std)
-    return network.module
+    return build_backbone(spec, outputs)
 
 
 def compute_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:

@@ -43,7 +43,6 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
     "model.adapters": _FOR_CLASSIFIERS,
     "model.embedding": _FOR_CLASSIFIERS,
     "feature_cache.memory": "this task trains on ever new patches or regions, or all layers",
-    "feature_cache.spill": _FOR_CLASSIFIERS,
     "compute.precision=bf16": _FOR_CLASSIFIERS,
     "training.views": _FOR_CLASSIFIERS,
     "training.loss=balanced": _FOR_CLASSIFIERS,
@@ -309,10 +308,12 @@ class NetworkPolicy(Protocol):
         metrics: what `score` returns
         repeats_inputs: whether the network gets the same inputs again and again, so that it pays to
             keep what frozen layers make of them
+        max_gradient_norm: longer gradients are scaled down to this norm
     """
 
     metrics: ClassVar[MetricSet]
     repeats_inputs: ClassVar[bool] = True
+    max_gradient_norm: ClassVar[float] = 10.0
 
     @abstractmethod
     def describe_network(self) -> str:
@@ -329,13 +330,17 @@ class NetworkPolicy(Protocol):
         """Return an input of the network with two samples, see `TaskPolicy`."""
         ...
 
+    @abstractmethod
+    def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
+        """Return the network to train: that of `build_network`, or of the section `model`."""
+        ...
+
     def make_batch(
         self, cohort: Any, rows: RowIndices, recipe: Recipe, generator: np.random.Generator
     ) -> Batch:
         """Return a training batch.
 
-        By default: the images as the recipe augments them, and their classes, or their values if
-        they have `targets`.
+        By default: the images as the recipe augments them, and `get_targets`.
 
         Args:
             cohort: training data of the twin
@@ -346,8 +351,13 @@ class NetworkPolicy(Protocol):
         from p2pftl.learning.augmentation import augment_images
 
         images = augment_images(cohort.images(rows), recipe, generator)
-        targets = cohort.targets if cohort.target_names else cohort.labels
-        return Batch(torch.from_numpy(images), torch.from_numpy(targets[rows]))
+        return Batch(torch.from_numpy(images), self.get_targets(cohort, rows))
+
+    def get_targets(self, cohort: Any, rows: RowIndices) -> Tensor:
+        """Return the classes of some images, or their values if they have `targets`."""
+        import torch
+
+        return torch.from_numpy((cohort.targets if cohort.target_names else cohort.labels)[rows])
 
     @abstractmethod
     def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Compute, CustomModelSpec, Recipe
+from p2pftl.learning.config import Compute, ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.params import ParameterLayout, Vector
 from p2pftl.policy_files import OwnFunction
@@ -17,6 +18,9 @@ from p2pftl.strategies.knowledge.policies import (
     strip_extra_layout,
 )
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy
+
+if TYPE_CHECKING:
+    from p2pftl.learning.networks.flat_module import FlatModule
 
 
 def inspect_network(
@@ -41,16 +45,17 @@ def inspect_network(
         ScenarioError: E127, if the weights do not fit the network; E126, E139 or E140, if a network
             of one's own cannot be used; E128, if the knowledge policy does not work with it
     """
-    from p2pftl.learning.networks.custom_model import check_embeddings, find_normalisation
+    from p2pftl.learning.networks.build import describe_normalisation
     from p2pftl.learning.networks.precision import choose_precision
 
     if isinstance(recipe.loss, OwnFunction) or recipe.augment is not None:
         from p2pftl.tasks.own_functions import try_functions
 
         try_functions(recipe, task, data)
-    if knowledge is not None and needs_embeddings(knowledge):
-        check_embeddings(data.model, len(data.classes))
-    layout = task.get_layout(data)
+    network = task.build_inference_network(data, 0)
+    if network is not None and knowledge is not None and needs_embeddings(knowledge):
+        check_embeddings(network, data.model)
+    layout = task.get_layout(data) if network is None else network.layout
     if strip_extra_layout(layout) != layout:
         names = ", ".join(prefix.removesuffix(".") for prefix in EXTENSION_PREFIXES)
         raise ScenarioError(
@@ -65,20 +70,31 @@ def inspect_network(
         compute = replace(compute, precision=choose_precision(compute, data.model.backbone))
     if "compute.device=cuda" in task.unsupported:
         compute = replace(compute, device="cpu")
-    has_own_network = task.describe_network() and not isinstance(data.model, CustomModelSpec)
-    normalisation = {} if has_own_network else find_normalisation(data.model, len(data.classes))
+    normalisation = {} if network is None else describe_normalisation(network)
     return extend_layout(layout, data.model, knowledge), compute, normalisation
 
 
 def read_constants(task: TaskPolicy, data: DataShape, seed: int) -> dict[str, Vector]:
     """Return the frozen parameters and constant buffers, which are not in a twin's vector."""
     network = task.build_inference_network(data, seed)
-    if network is None:
-        return {}
-    state = network.module.state_dict(keep_vars=True)
-    trained = {id(state[name]) for name in network.layout.names}  # tied ones have two names
-    return {
-        name: tensor.detach().contiguous().numpy()
-        for name, tensor in state.items()
-        if tensor.is_floating_point() and id(tensor) not in trained
-    }
+    constants = {} if network is None else network.list_constants()
+    return {name: tensor.detach().contiguous().numpy() for name, tensor in constants.items()}
+
+
+def check_embeddings(network: FlatModule, spec: ModelSpec) -> None:
+    """Check that a network has the embeddings that some knowledge policies need.
+
+    Raises:
+        ScenarioError: E128 if its head is not one linear layer
+    """
+    from p2pftl.learning.networks.trial import has_embeddings
+
+    if spec.backbone == "squeezenet1_1" and spec.embedding == "last":
+        problem, fix = "squeezenet1_1 ends in a ReLU", "use squeezenet1_1_linear"
+    elif not has_embeddings(network):
+        problem = f"{spec.backbone} has another one"
+        fix = "use another policy, or let the network end in nn.Linear(width, classes)"
+    else:
+        return
+    problem = f"this policy needs a network whose output is that of a linear layer, and {problem}"
+    raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="knowledge", fix=fix)

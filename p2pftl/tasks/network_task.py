@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, ClassVar
 
+from p2pftl.learning.config import Compute
 from p2pftl.metrics import ImageMetric
 from p2pftl.params import ParameterLayout
 from p2pftl.tasks.interfaces import (
@@ -43,16 +44,17 @@ class NetworkTask(TaskPolicy, NetworkPolicy):
         return lists_answers and not metric.for_classifiers
 
     def get_layout(self, data: DataShape) -> ParameterLayout:
+        return self.build_inference_network(data, 0).layout
+
+    def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
         from p2pftl.tasks.network_learner import build_flat_network
 
-        return build_flat_network(self, data, 0).layout
+        return build_flat_network(self, data, seed, compute)
 
     def build_inference_network(self, data: DataShape, seed: int) -> FlatModule:
-        from p2pftl.tasks.network_learner import build_flat_network
-
-        return build_flat_network(self, data, seed)
+        return self.build_flat_network(data, seed, Compute(device="cpu"))
 
     def build_task(self, setup: TwinSetup) -> Task:
-        from p2pftl.tasks.network_learner import build_learner
+        from p2pftl.tasks.network_learner import NetworkLearner, list_learner_fields
 
-        return build_learner(self, setup)
+        return NetworkLearner(**list_learner_fields(self, setup))

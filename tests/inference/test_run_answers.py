@@ -70,7 +70,7 @@ def test_a_network_that_is_rebuilt_wrongly_fails(
     run: p2pftl.Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "p2pftl.learning.networks.models.Normalise.forward", lambda _, images: images
+        "p2pftl.learning.networks.inputs.Normalise.forward", lambda _, images: images
     )
     with pytest.raises(P2pftlError, match=r"E502.*otherwise"):
         run.twin("ct-01")

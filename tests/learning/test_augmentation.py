@@ -7,13 +7,14 @@ from dataclasses import replace
 import numpy as np
 
 from p2pftl.learning.augmentation import augment_images
-from p2pftl.learning.config import Recipe
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
-from p2pftl.learning.training import fit_model
+from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import fit_model
 
 prepare_torch()
 IMAGES = make_generator(1, "images").random((64, 1, 16, 16), np.float32)
@@ -58,7 +59,7 @@ def trained(recipe: Recipe, *, round: int, moved: int | None = None) -> Vector:
     Args:
         moved: of the blobs as that view shows them
     """
-    model, cohort, moving = Model(ModelSpec(), 2, 1), blobs(12), Recipe(shift=3, flip=True)
+    model, cohort, moving = build_model(ModelSpec(), 2, 1), blobs(12), Recipe(shift=3, flip=True)
     if moved is not None:
         seen = augment_images(cohort.images(), moving, make_generator(7, "view", "ct-01", moved))
         cohort = replace(cohort, pixels=np.rint(seen[:, 0] * 255).astype(np.uint8))

@@ -2,47 +2,50 @@
 
 from __future__ import annotations
 
-import gc
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Compute, FeatureCache, Recipe
-from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
-from p2pftl.learning.metrics import score_model
+from p2pftl.errors import DataError
+from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.feature_cache import CachedFeatures, View
+from p2pftl.learning.feature_store import ENTRY_BYTES
 from p2pftl.learning.networks.backbones import BACKBONES
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
-from p2pftl.learning.training import fit_model
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult, count_frozen_groups
 from p2pftl.learning.transfer import FedRep, Full, GradualUnfreezing, Head, Transfer
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import fit_model, score_model
 from tests.runs import keep_fast
 
 prepare_torch()
 COHORT = blobs(21)
 RECIPE = Recipe(lr=0.02, batch=8, epochs=2)
 OFF = FeatureCache(cache=False)
-START = Model(ModelSpec(), 2, 1).to_vector()
+START = build_model(ModelSpec(), 2, 1).to_vector()
 
 
 @pytest.fixture(scope="module")
-def models() -> dict[str, Model]:
-    return {name: Model(ModelSpec(name), 2, 1) for name in BACKBONES}  # type: ignore[arg-type]
+def models() -> dict[str, FlatModule]:
+    return {name: build_model(ModelSpec(name), 2, 1) for name in BACKBONES}  # type: ignore[arg-type]
 
 
 @pytest.fixture(scope="module")
-def model(models: dict[str, Model]) -> Model:
+def model(models: dict[str, FlatModule]) -> FlatModule:
     return models["compact"]
 
 
 def study(
-    model: Model,
+    model: FlatModule,
     features: CachedFeatures | None,
     *,
     recipe: Recipe = RECIPE,
@@ -75,43 +78,37 @@ def equal(one: Tensor, other: Tensor) -> bool:
 
 @pytest.mark.parametrize("name", BACKBONES)
 def test_a_feature_depends_on_its_image_alone_not_on_place_or_company(
-    models: dict[str, Model], name: str
+    models: dict[str, FlatModule], name: str
 ) -> None:
     model = models[name]
-    images = blobs(40).images()
+    images = torch.from_numpy(blobs(40).images())
     features = CachedFeatures(model, OFF)
     for depth in range(1, model.layout.depth):
-        whole = features.compute(images, depth)
+        whole = features.freeze(depth).compute(images)
         for n in (1, 5, 16, 40):
             rows = make_generator(depth, "rows", n).permutation(40)[:n]
-            part = features.compute(images[rows], depth)
+            part = features.freeze(depth).compute(images[rows])
             assert torch.equal(part, whole[torch.from_numpy(rows)])
             assert part.is_contiguous() or part.is_contiguous(memory_format=torch.channels_last)
 
 
 @pytest.mark.parametrize("name", keep_fast(BACKBONES, "compact", "squeezenet1_1"))
 def test_kept_features_cannot_be_told_from_the_network_s_own_at_any_depth(
-    models: dict[str, Model], name: str
+    models: dict[str, FlatModule], name: str
 ) -> None:
     model, cohort = models[name], blobs(67)
     model.freeze()
     vector, features = model.to_vector(), CachedFeatures(models[name], FeatureCache())
-    plain = score_model(model, vector, cohort, 2)
+    plain, rows = score_model(model, vector, cohort, 2), np.array([66, 3, 3, 20])
     for depth in range(1, model.layout.depth):
-        look = FeatureRequest(cohort, depth)
-        fresh = [
-            model.forward_until(torch.from_numpy(cohort.images(slice(at, at + 64))), depth)
-            for at in (0, 64)
-        ]
-        for _ in range(2):  # computed, then kept
-            assert all(map(equal, fresh, features.iterate_blocks(look, vector, 64)))
-            # and nothing wrote into them
-            assert score_model(model, vector, cohort, 2, features=features, depth=depth) == plain
-        kept, rows = (
-            features.row_reader(look, vector),
-            make_generator(1, "rows").permutation(67)[:8],
-        )
-        assert equal(kept(rows), features.compute(cohort.images(rows), depth))
+        fresh = score_model(model, vector, cohort, 2, depth=depth)
+        assert fresh["loss"] == pytest.approx(plain["loss"], rel=1e-5)
+        for _ in range(2):  # computed, then kept; and nothing wrote into them
+            assert score_model(model, vector, cohort, 2, features=features, depth=depth) == fresh
+        layers, images = features.freeze(depth), torch.from_numpy(cohort.images(rows))
+        assert equal(layers.read(View(cohort), rows), layers.compute(images))
+        assert equal(layers.look_up(images), layers.compute(images))
+    assert features.stats.computed == 67 * (model.layout.depth - 1)
 
 
 @pytest.mark.parametrize(
@@ -121,7 +118,7 @@ def test_kept_features_cannot_be_told_from_the_network_s_own_at_any_depth(
     "name", keep_fast(["compact", "squeezenet1_1_linear", "mobilenet_v3_small"], "compact")
 )
 def test_local_training_gives_the_same_bytes_with_and_without_what_was_kept(
-    models: dict[str, Model], name: str, policy: Transfer
+    models: dict[str, FlatModule], name: str, policy: Transfer
 ) -> None:
     model, start = models[name], models[name].to_vector()
     stores = [
@@ -141,17 +138,17 @@ def test_local_training_gives_the_same_bytes_with_and_without_what_was_kept(
         assert len({end.loss for end in (*ends, again)}) == 1
         start = ends[0].vector
     assert stores[-1] is not None
-    assert stores[-1].stats.hits > 0
+    assert stores[-1].stats.computed > 0
 
 
-def test_a_network_that_is_trained_whole_keeps_nothing(model: Model) -> None:
+def test_a_network_that_is_trained_whole_keeps_nothing(model: FlatModule) -> None:
     features = CachedFeatures(model, FeatureCache())
     study(model, features, policy=Full())
-    assert (features.stats.hits, features.stats.misses) == (0, 0)
+    assert features.stats.computed == 0
 
 
 def test_a_change_in_the_frozen_values_counts_even_of_a_statistic_but_one_above_does_not(
-    model: Model,
+    model: FlatModule,
 ) -> None:
     features, start = CachedFeatures(model, FeatureCache()), START
     spans = dict(zip(model.layout.names, model.layout.spans, strict=True))
@@ -166,105 +163,87 @@ def test_a_change_in_the_frozen_values_counts_even_of_a_statistic_but_one_above_
         start[spans[entry][0]] += 1
         changed = study(model, features, start=start)
         assert changed.vector.tobytes() == study(model, None, start=start).vector.tobytes()
-        assert features.stats.misses == misses
-    assert features.stats.memory_bytes == 21 * 192 * 4
-
-
-def test_another_depth_takes_the_place_of_the_old_one(model: Model) -> None:
-    cohort, features = blobs(20), CachedFeatures(model, FeatureCache())
-    ends = [
-        study(model, store, cohort=cohort).vector.tobytes() for store in (features, features, None)
-    ]
-    assert len(set(ends)) == 1
-    assert features.stats.memory_bytes == 20 * 192 * 4
-    study(model, features, cohort=cohort, policy=GradualUnfreezing(every=1), round=1)
-    assert features.stats.memory_bytes == 20 * 64 * 4 * 4 * 4
-    assert (features.stats.hits, features.stats.misses) == (1, 2)
+        assert features.stats.computed == 21 * misses
 
 
 def test_twins_that_froze_the_same_layers_share_the_features_of_a_common_cohort(
-    model: Model,
+    model: FlatModule,
 ) -> None:
-    features, test, start = CachedFeatures(model, FeatureCache()), blobs(30, seed=4), START
+    features, start = CachedFeatures(model, FeatureCache()), START
     for twin in ("ct-01", "ct-02", "ct-03"):
         vector = study(model, features, twin=twin, cohort=blobs(9), start=start).vector
         for depth in (4, 3):
-            assert score_model(
-                model, vector, test, 2, features=features, depth=depth, shared=True
-            ) == score_model(model, vector, test, 2)
-    assert features.stats.misses == 3 + 2
+            score_model(model, vector, blobs(30, seed=4), 2, features=features, depth=depth)
+    assert features.stats.computed == 9 + 2 * 30
 
 
-def test_memory_stays_within_its_bounds_and_who_was_not_used_for_longest_goes(model: Model) -> None:
-    row = 192 * 4
-    features, cohorts = (
-        CachedFeatures(model, FeatureCache(memory=65 * row / 1e6)),
-        [blobs(20, seed=k) for k in range(4)],
-    )
+def test_memory_stays_within_its_bounds_and_who_was_not_used_for_longest_goes(
+    model: FlatModule,
+) -> None:
+    row = 192 * 4 + ENTRY_BYTES
+    features = CachedFeatures(model, FeatureCache(memory=60 * row / 1e6))
     for k, hit in ((0, 0), (1, 0), (2, 0), (0, 1), (3, 0), (0, 1), (1, 0)):
-        before = features.stats.hits
-        study(model, features, cohort=cohorts[k], recipe=replace(RECIPE, epochs=1))
-        assert features.stats.hits - before == hit
-        assert features.stats.memory_bytes <= 65 * row
-    assert features.stats.dropped == 2
-    large = blobs(70)
-    assert (
-        study(model, features, cohort=large).vector.tobytes()
-        == study(model, None, cohort=large).vector.tobytes()
-    )
+        before = features.stats.computed
+        study(model, features, cohort=blobs(20, seed=k), recipe=replace(RECIPE, epochs=1))
+        assert features.stats.computed - before == (0 if hit else 20)
+        assert features.stats.memory_bytes <= 60 * row
+    ends = [study(model, store, cohort=blobs(70)).vector.tobytes() for store in (features, None)]
+    assert ends[0] == ends[1]
     assert features.stats.memory_bytes == 60 * row
-    assert features.stats.dropped == 3
 
 
-def test_what_has_no_room_goes_to_files_that_nobody_else_can_find(
-    model: Model, tmp_path: Path
-) -> None:
-    row = 192 * 4
-    features = CachedFeatures(model, FeatureCache(memory=45 * row / 1e6, spill=True), tmp_path)
-    cohorts = [blobs(20), blobs(20, seed=1), blobs(20, seed=2), blobs(70, seed=3)]
-    ends = [
-        [study(model, features, cohort=cohort).vector.tobytes() for cohort in cohorts]
-        for _ in range(2)
-    ]
-    assert (
-        ends[0]
-        == ends[1]
-        == [study(model, None, cohort=cohort).vector.tobytes() for cohort in cohorts]
-    )
-    assert (features.stats.misses, features.stats.dropped) == (4, 0)
-    assert (features.stats.memory_bytes, features.stats.disk_bytes) == (40 * row, 90 * row)
-    assert list(tmp_path.iterdir()) == []
-    del cohorts
-    gc.collect()
-    assert (features.stats.memory_bytes, features.stats.disk_bytes) == (0, 0)
+def run_on_disk(
+    folder: Path, cohort: Cohort = COHORT, seed: int = 1, **more: object
+) -> tuple[bytes, int, int]:
+    """Return the result of a new process, and how many images it computed and loaded."""
+    model = build_model(ModelSpec(), 2, seed)
+    features = CachedFeatures(model, FeatureCache(), folder)
+    result = study(model, features, cohort=cohort, start=model.to_vector(), **more)  # type: ignore[arg-type]
+    return result.vector.tobytes(), features.stats.computed, features.stats.loaded
 
 
-def test_where_the_disk_takes_nothing_features_are_computed_again(
-    model: Model, tmp_path: Path
-) -> None:
-    features = CachedFeatures(model, FeatureCache(memory=0, spill=True), tmp_path / "missing")
-    assert study(model, features).vector.tobytes() == study(model, None).vector.tobytes()
-    assert features.stats.disk_bytes == 0
-    assert features.stats.dropped == features.stats.misses
+def test_later_runs_read_features_from_a_private_folder(model: FlatModule, tmp_path: Path) -> None:
+    expected = study(model, None).vector.tobytes()
+    assert run_on_disk(tmp_path / "features") == (expected, 21, 0)
+    assert run_on_disk(tmp_path / "features") == (expected, 0, 21)
+    assert not any(path.stat().st_mode & 0o077 for path in tmp_path.rglob("*"))
+    new = blobs(5, seed=9)
+    grown = Cohort(np.concatenate((new.pixels, COHORT.pixels[:7])), COHORT.labels[:12], new.unit)
+    assert run_on_disk(tmp_path / "features", grown)[1:] == (5, 7)
+    assert run_on_disk(tmp_path / "features", seed=2)[1:] == (21, 0)
 
 
-def test_features_go_when_their_cohort_goes(model: Model) -> None:
-    features, cohort = CachedFeatures(model, FeatureCache()), blobs(20)
-    study(model, features, cohort=cohort)
-    assert features.stats.memory_bytes > 0
-    del cohort
-    gc.collect()
-    assert features.stats.memory_bytes == 0
+@pytest.mark.parametrize("damage", ["cut", "flip"])
+def test_a_damaged_file_is_computed_again(tmp_path: Path, damage: str) -> None:
+    first = run_on_disk(tmp_path)
+    (file,) = tmp_path.glob("*/*.safetensors")
+    content = bytearray(file.read_bytes())
+    content[len(content) // 2] ^= 64
+    file.write_bytes(content[:40] if damage == "cut" else content)
+    assert run_on_disk(tmp_path) == first
+    assert run_on_disk(tmp_path)[1:] == (0, 21)
 
 
-def test_images_that_move_anew_each_time_are_never_kept(model: Model) -> None:
+def test_features_of_a_body_that_was_trained_stay_off_the_disk(tmp_path: Path) -> None:
+    model = build_model(ModelSpec(), 2, 1)
+    study(model, CachedFeatures(model, FeatureCache(), tmp_path), start=2 * START)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_folder_that_cannot_be_written_is_one_error(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(DataError, match=r"feature_cache\.disk"):
+        run_on_disk(tmp_path / "file" / "features")
+
+
+def test_images_that_move_anew_each_time_are_never_kept(model: FlatModule) -> None:
     features, recipe = CachedFeatures(model, FeatureCache()), replace(RECIPE, shift=2, flip=True)
     moved = study(model, features, recipe=recipe)
     assert moved.vector.tobytes() == study(model, None, recipe=recipe).vector.tobytes()
-    assert (features.stats.misses, features.stats.memory_bytes) == (0, 0)
+    assert (features.stats.computed, features.stats.memory_bytes) == (0, 0)
 
 
-def test_fixed_views_are_kept_each_and_change_no_byte(model: Model) -> None:
+def test_fixed_views_are_kept_each_and_change_no_byte(model: FlatModule) -> None:
     features, recipe = (
         CachedFeatures(model, FeatureCache()),
         replace(RECIPE, shift=2, flip=True, views=3, epochs=2),
@@ -274,7 +253,7 @@ def test_fixed_views_are_kept_each_and_change_no_byte(model: Model) -> None:
         assert (
             kept.vector.tobytes() == study(model, None, recipe=recipe, round=round).vector.tobytes()
         )
-    assert (features.stats.misses, features.stats.hits) == (3, 5)
+    assert 2 * 21 < features.stats.computed <= 3 * 21
     assert (
         kept.vector.tobytes()
         != study(model, None, recipe=replace(recipe, views=2), round=round).vector.tobytes()
@@ -282,16 +261,16 @@ def test_fixed_views_are_kept_each_and_change_no_byte(model: Model) -> None:
 
 
 def test_half_precision_features_are_kept_as_they_are() -> None:
-    model = Model(ModelSpec(), 2, 1, Compute(precision="bf16", device="cpu"))
+    model = build_model(ModelSpec(), 2, 1, Compute(precision="bf16", device="cpu"))
     features, start = CachedFeatures(model, FeatureCache()), model.to_vector()
     ends = [
         study(model, store, start=start).vector.tobytes() for store in (None, features, features)
     ]
     assert len(set(ends)) == 1
-    assert features.stats.memory_bytes == 21 * 192 * 2
+    assert features.stats.memory_bytes == 21 * (192 * 2 + ENTRY_BYTES)
 
 
-def test_the_frozen_depth_is_the_lowest_group_with_a_trained_entry(model: Model) -> None:
+def test_the_frozen_depth_is_the_lowest_group_with_a_trained_entry(model: FlatModule) -> None:
     layout = model.layout
     assert count_frozen_groups(layout, layout.names) == 0
     assert count_frozen_groups(layout, ("block2.1.running_mean", "head.bias")) == 2

@@ -8,14 +8,16 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.metrics import (
     compute_binary_auroc,
     compute_classification_metrics,
     encode_predictions,
-    score_model,
 )
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.torch_setup import prepare_torch
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import score_model
 
 prepare_torch()
 
@@ -128,7 +130,7 @@ def test_auroc_has_the_bits_of_torchmetrics(levels: int) -> None:
 
 
 def test_a_cohort_scores_the_same_in_batches_of_any_size_and_the_model_is_not_changed() -> None:
-    model, cohort = Model(ModelSpec(), 2, 3), blobs(10)
+    model, cohort = build_model(ModelSpec(), 2, 3), blobs(10)
     vector = model.to_vector()
     whole = score_model(model, vector, cohort, 2)
     with pytest.MonkeyPatch.context() as patch:
@@ -159,7 +161,7 @@ def test_single_answers_are_those_of_the_confusion_matrix(classes: int) -> None:
 
 
 def test_single_answers_are_told_when_asked_for_and_change_nothing_else() -> None:
-    model, cohort = Model(ModelSpec(), 2, 3), blobs(12)
+    model, cohort = build_model(ModelSpec(), 2, 3), blobs(12)
     vector = model.to_vector()
     plain, told = (
         score_model(model, vector, cohort, 2, with_predictions=single) for single in (False, True)

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.networks.models import prepare_torch
 from p2pftl.learning.optimizer import MOMENT_NAMES, FlatOptimizer
+from p2pftl.learning.torch_setup import prepare_torch
 
 prepare_torch()
 START = torch.randn(1003, generator=torch.Generator().manual_seed(0))

@@ -9,17 +9,19 @@ import torch
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import DataError
 from p2pftl.learning.batching import samples_seen
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.interfaces import TrainingDiverged
-from p2pftl.learning.metrics import score_model
+from p2pftl.learning.metrics import compute_log_priors
 from p2pftl.learning.networks.backbones import BACKBONES
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
-from p2pftl.learning.training import compute_log_priors, fit_model
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import FedRep, Full, GradualUnfreezing, TrainingPlan, Transfer
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import fit_model, score_model
 
 prepare_torch()
 COHORT = blobs(20)
@@ -28,17 +30,17 @@ ADAM = replace(RECIPE, optimizer="adam", lr=0.003)
 
 
 @pytest.fixture(scope="module")
-def model() -> Model:
-    return Model(ModelSpec(), 2, 1)
+def model() -> FlatModule:
+    return build_model(ModelSpec(), 2, 1)
 
 
 @pytest.fixture(scope="module")
 def start() -> Vector:
-    return Model(ModelSpec(), 2, 1).to_vector()
+    return build_model(ModelSpec(), 2, 1).to_vector()
 
 
 def study(
-    model: Model,
+    model: FlatModule,
     start: Vector,
     cohort: Cohort = COHORT,
     recipe: Recipe = RECIPE,
@@ -55,7 +57,7 @@ def study(
     )  # type: ignore[arg-type]
 
 
-def test_it_learns(model: Model, start: Vector) -> None:
+def test_it_learns(model: FlatModule, start: Vector) -> None:
     cohort, unseen = blobs(96), blobs(64, seed=1)
     before = score_model(model, start, unseen, 2)
     vector = start
@@ -72,10 +74,10 @@ def test_it_learns(model: Model, start: Vector) -> None:
     "recipe", [replace(RECIPE, epochs=2, weight_decay=0.01), ADAM], ids=["sgd", "adam"]
 )
 def test_it_equals_the_plain_torch_loop_bit_for_bit(
-    model: Model, start: Vector, recipe: Recipe
+    model: FlatModule, start: Vector, recipe: Recipe
 ) -> None:
     """Adam to the last bits only: it takes torch's fused step, which rounds in another order."""
-    network = BACKBONES["compact"](2).module
+    network = BACKBONES["compact"](2)
     network.load_state_dict(
         {name: torch.from_numpy(values) for name, values in model.layout.unflatten(start).items()},
         strict=False,
@@ -90,7 +92,7 @@ def test_it_equals_the_plain_torch_loop_bit_for_bit(
         order = make_generator(7, "order", "ct-01", 0, epoch).permutation(20)
         for rows in (order[:8], order[8:16], order[16:]):
             optimizer.zero_grad()
-            images = (torch.from_numpy(COHORT.images(rows)) - 0.5) / 0.35  # type: ignore[arg-type]
+            images = torch.from_numpy(COHORT.images(rows))  # type: ignore[arg-type]
             torch.nn.functional.cross_entropy(
                 network(images), torch.from_numpy(COHORT.labels[rows])
             ).backward()
@@ -106,11 +108,11 @@ def test_it_equals_the_plain_torch_loop_bit_for_bit(
 
 
 def test_the_same_key_gives_the_same_bytes_and_another_name_others(
-    model: Model, start: Vector
+    model: FlatModule, start: Vector
 ) -> None:
     first = study(model, start)
     torch.rand(5)  # somebody else's draws
-    again = study(Model(ModelSpec(), 2, 99), start)
+    again = study(build_model(ModelSpec(), 2, 99), start)
     assert again.vector.tobytes() == first.vector.tobytes()
     assert again.loss == first.loss
     assert study(model, start, twin="ct-02").vector.tobytes() != first.vector.tobytes()
@@ -118,7 +120,7 @@ def test_the_same_key_gives_the_same_bytes_and_another_name_others(
 
 
 def test_dropout_draws_from_the_key_and_torch_gets_its_random_state_back() -> None:
-    model = Model(ModelSpec("squeezenet1_1_linear"), 2, 0)
+    model = build_model(ModelSpec("squeezenet1_1_linear"), 2, 0)
     start = model.to_vector()
     state = torch.random.get_rng_state()
     first = study(model, start)
@@ -127,7 +129,7 @@ def test_dropout_draws_from_the_key_and_torch_gets_its_random_state_back() -> No
     assert study(model, start).vector.tobytes() == first.vector.tobytes()
 
 
-def test_nothing_given_is_changed(model: Model, start: Vector) -> None:
+def test_nothing_given_is_changed(model: FlatModule, start: Vector) -> None:
     keep = replace(ADAM, reset_optimizer=False)
     given = start.copy()
     given.flags.writeable = False
@@ -141,7 +143,7 @@ def test_nothing_given_is_changed(model: Model, start: Vector) -> None:
 
 @pytest.mark.parametrize("recipe", [RECIPE, ADAM], ids=["sgd", "adam"])
 def test_kept_memory_makes_two_rounds_one_long_fit(
-    model: Model, start: Vector, recipe: Recipe
+    model: FlatModule, start: Vector, recipe: Recipe
 ) -> None:
     """Full-batch steps: with the whole cohort in a batch the order of the images hardly matters."""
     keep = replace(recipe, batch=20, reset_optimizer=False, steps=2)
@@ -161,7 +163,7 @@ def test_kept_memory_makes_two_rounds_one_long_fit(
     assert forgetful.optimizer_state is None
 
 
-def test_memory_survives_a_change_of_what_is_trained(model: Model, start: Vector) -> None:
+def test_memory_survives_a_change_of_what_is_trained(model: FlatModule, start: Vector) -> None:
     policy, keep = GradualUnfreezing(every=1), replace(ADAM, reset_optimizer=False)
     first = study(model, start, recipe=keep, policy=policy, round=0)
     second = study(
@@ -188,7 +190,7 @@ def test_memory_survives_a_change_of_what_is_trained(model: Model, start: Vector
 def test_every_image_is_seen_once_and_a_lone_one_does_no_harm(
     backbone: str, n: int, batch: int, steps: int
 ) -> None:
-    model = Model(ModelSpec(backbone), 2, 0)  # type: ignore[arg-type]
+    model = build_model(ModelSpec(backbone), 2, 0)  # type: ignore[arg-type]
     after = study(model, model.to_vector(), blobs(n), replace(RECIPE, batch=batch))
     assert (after.samples, after.steps) == (n, steps)
     assert np.isfinite(after.vector).all()
@@ -201,17 +203,17 @@ def test_every_image_is_seen_once_and_a_lone_one_does_no_harm(
 @pytest.mark.parametrize("policy", [Full(), FedRep(head_epochs=2)], ids=str)
 @pytest.mark.parametrize("n", [17, 20])
 def test_the_images_seen_are_those_predicted(
-    model: Model, start: Vector, recipe: Recipe, policy: Transfer, n: int
+    model: FlatModule, start: Vector, recipe: Recipe, policy: Transfer, n: int
 ) -> None:
     lesson = policy.plan(0, model.layout)
     assert samples_seen(recipe, lesson, n) == study(model, start, blobs(n), recipe, policy).samples
 
 
-def test_steps_take_the_place_of_epochs(model: Model, start: Vector) -> None:
+def test_steps_take_the_place_of_epochs(model: FlatModule, start: Vector) -> None:
     assert study(model, start, recipe=replace(RECIPE, epochs=9, steps=4)).steps == 4
 
 
-def test_a_lesson_without_phases_changes_nothing(model: Model, start: Vector) -> None:
+def test_a_lesson_without_phases_changes_nothing(model: FlatModule, start: Vector) -> None:
     after = fit_model(
         model,
         start,
@@ -227,7 +229,7 @@ def test_a_lesson_without_phases_changes_nothing(model: Model, start: Vector) ->
     assert (after.samples, after.steps, after.trained) == (0, 0, ())
 
 
-def test_local_training_that_diverges_says_so(model: Model, start: Vector) -> None:
+def test_local_training_that_diverges_says_so(model: FlatModule, start: Vector) -> None:
     with pytest.raises(
         TrainingDiverged,
         match=r"E340 ct-01, round 3: .* 100;.* 10",
@@ -236,26 +238,28 @@ def test_local_training_that_diverges_says_so(model: Model, start: Vector) -> No
     assert caught.value.code == "E340"
 
 
-def test_a_twin_without_images_cannot_fit(model: Model, start: Vector) -> None:
+def test_a_twin_without_images_cannot_fit(model: FlatModule, start: Vector) -> None:
     with pytest.raises(DataError, match="E304 ct-01"):
         study(model, start, blobs(0))
 
 
-def test_the_balanced_loss_is_that_of_logits_plus_log_shares(model: Model, start: Vector) -> None:
+def test_the_balanced_loss_is_that_of_logits_plus_log_shares(
+    model: FlatModule, start: Vector
+) -> None:
     """One step by hand on a cohort of 15 to 5."""
     rows = np.concatenate(
         [np.flatnonzero(COHORT.labels == 1)[:10], np.flatnonzero(COHORT.labels == 0)[:5]]
     )
     cohort = replace(COHORT, pixels=COHORT.pixels[rows], labels=COHORT.labels[rows])
     recipe = Recipe(lr=0.02, momentum=0.0, batch=15, loss="balanced")
-    network = BACKBONES["compact"](2).module
+    network = BACKBONES["compact"](2)
     network.load_state_dict(
         {name: torch.from_numpy(values) for name, values in model.layout.unflatten(start).items()},
         strict=False,
     )
     network.train().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     order = make_generator(7, "order", "ct-01", 0, 0).permutation(15)
-    logits = network((torch.from_numpy(cohort.images(order)) - 0.5) / 0.35)
+    logits = network(torch.from_numpy(cohort.images(order)))
     shares = torch.tensor([6 / 17, 11 / 17])
     torch.nn.functional.cross_entropy(
         logits + shares.log(), torch.from_numpy(cohort.labels[order])
@@ -279,7 +283,7 @@ def test_a_class_that_no_image_has_is_not_impossible() -> None:
     )
 
 
-def test_the_learning_rate_decays_from_round_to_round(model: Model, start: Vector) -> None:
+def test_the_learning_rate_decays_from_round_to_round(model: FlatModule, start: Vector) -> None:
     falling = replace(RECIPE, decay=0.5)
     assert falling.at_round(0).lr == RECIPE.lr
     assert falling.at_round(3).lr == RECIPE.lr / 8

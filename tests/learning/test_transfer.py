@@ -5,9 +5,10 @@ import pytest
 import torch
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Recipe
-from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
-from p2pftl.learning.training import fit_model
+from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.networks.build import build_model, get_model_layout
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import (
     Adapters,
@@ -25,6 +26,7 @@ from p2pftl.learning.transfer import (
 from p2pftl.params import ParameterLayout
 from p2pftl.registry import find_policy, list_policies
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import fit_model
 
 prepare_torch()
 COHORT = blobs(20)
@@ -47,16 +49,18 @@ PLAIN = ParameterLayout(
 
 
 @pytest.fixture(scope="module")
-def model() -> Model:
-    return Model(ModelSpec(adapters=4), 2, 1)
+def model() -> FlatModule:
+    return build_model(ModelSpec(adapters=4), 2, 1)
 
 
 @pytest.fixture(scope="module")
-def start(model: Model) -> np.ndarray:
-    return Model(ModelSpec(adapters=4), 2, 1).to_vector()
+def start(model: FlatModule) -> np.ndarray:
+    return build_model(ModelSpec(adapters=4), 2, 1).to_vector()
 
 
-def fit_once(model: Model, start: np.ndarray, policy: Transfer, round: int = 0) -> TrainingResult:
+def fit_once(
+    model: FlatModule, start: np.ndarray, policy: Transfer, round: int = 0
+) -> TrainingResult:
     return fit_model(
         model,
         start,
@@ -73,7 +77,7 @@ def fit_once(model: Model, start: np.ndarray, policy: Transfer, round: int = 0) 
 @pytest.mark.parametrize("policy", POLICIES, ids=str)
 @pytest.mark.parametrize("round", [0, 2])
 def test_what_is_not_trained_is_bit_identical_and_what_is_trained_moves(
-    model: Model, start: np.ndarray, policy: Transfer, round: int
+    model: FlatModule, start: np.ndarray, policy: Transfer, round: int
 ) -> None:
     after = fit_once(model, start, policy, round)
     for name, (first, stop) in zip(model.layout.names, model.layout.spans, strict=True):
@@ -82,7 +86,7 @@ def test_what_is_not_trained_is_bit_identical_and_what_is_trained_moves(
 
 
 @pytest.mark.parametrize("policy", POLICIES, ids=str)
-def test_what_is_shared_is_trained_by_then(model: Model, policy: Transfer) -> None:
+def test_what_is_shared_is_trained_by_then(model: FlatModule, policy: Transfer) -> None:
     seen: set[str] = set()
     for round in range(12):
         lesson = policy.plan(round, model.layout)
@@ -93,7 +97,7 @@ def test_what_is_shared_is_trained_by_then(model: Model, policy: Transfer) -> No
 
 
 def test_head_shares_the_head_and_leaves_frozen_statistics_alone(
-    model: Model, start: np.ndarray
+    model: FlatModule, start: np.ndarray
 ) -> None:
     assert Head().plan(4, model.layout).shared == ("head.weight", "head.bias")
     statistics = model.layout.ranges(model.statistics)
@@ -132,7 +136,7 @@ def test_gradual_unfreezing_thaws_a_group_every_few_rounds_from_the_head_down() 
     assert not policy.fixed
 
 
-def test_a_thawed_group_moves_at_its_own_rate(model: Model, start: np.ndarray) -> None:
+def test_a_thawed_group_moves_at_its_own_rate(model: FlatModule, start: np.ndarray) -> None:
     policy = GradualUnfreezing(every=1)
     lesson = policy.plan(1, model.layout)
     one_step = Recipe(lr=0.1, steps=1, momentum=0)
@@ -150,7 +154,7 @@ def test_a_thawed_group_moves_at_its_own_rate(model: Model, start: np.ndarray) -
             )
 
 
-def test_fedbn_keeps_batch_norm_and_its_statistics(model: Model) -> None:
+def test_fedbn_keeps_batch_norm_and_its_statistics(model: FlatModule) -> None:
     private = set(model.layout.names) - set(FedBN().plan(0, model.layout).shared)
     assert private == {
         n
@@ -161,7 +165,7 @@ def test_fedbn_keeps_batch_norm_and_its_statistics(model: Model) -> None:
 
 
 def test_fedbn_on_a_network_without_batch_norm_is_full() -> None:
-    squeezenet = Model(ModelSpec("squeezenet1_1_linear"), 2, 1)
+    squeezenet = build_model(ModelSpec("squeezenet1_1_linear"), 2, 1)
     assert FedBN().plan(3, squeezenet.layout) == Full().plan(3, squeezenet.layout)
     start = squeezenet.to_vector()
     one = fit_model(
@@ -189,14 +193,14 @@ def test_fedbn_on_a_network_without_batch_norm_is_full() -> None:
     assert one.vector.tobytes() == two.vector.tobytes()
 
 
-def test_fedprox_without_a_pull_is_full_bit_for_bit(model: Model, start: np.ndarray) -> None:
+def test_fedprox_without_a_pull_is_full_bit_for_bit(model: FlatModule, start: np.ndarray) -> None:
     assert (
         fit_once(model, start, FedProx(mu=0)).vector.tobytes()
         == fit_once(model, start, Full()).vector.tobytes()
     )
 
 
-def test_a_stronger_pull_ends_nearer_to_the_start(model: Model, start: np.ndarray) -> None:
+def test_a_stronger_pull_ends_nearer_to_the_start(model: FlatModule, start: np.ndarray) -> None:
     weights, recipe = model.layout.ranges(model.parameters), Recipe(lr=0.01, epochs=4, momentum=0)
     lesson = Full().plan(0, model.layout)
     pulls = [FedProx(mu=mu) for mu in (0.0, 1.0, 5.0, 20.0)]
@@ -228,7 +232,7 @@ def test_every_registered_policy_plans_every_backbone(name: str) -> None:
 
 
 def test_fixbn_is_full_at_first_and_then_leaves_the_statistics_as_they_are(
-    model: Model, start: np.ndarray
+    model: FlatModule, start: np.ndarray
 ) -> None:
     policy = FixBN(after=2)
     assert policy.plan(1, model.layout) == Full().plan(1, model.layout)

@@ -23,7 +23,9 @@ from benchmarks.results import environment
 from benchmarks.watch import watch
 from benchmarks.workload import LR, MODELS, Workload, scenario, write_noise
 from p2pftl.cli.main import app
-from p2pftl.learning.networks.models import Model, ModelSpec
+from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.rng import make_generator
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
@@ -182,14 +184,14 @@ def test_performance_page_has_a_place_for_every_table_and_no_other() -> None:
 
 @pytest.mark.parametrize("name", MODELS)
 def test_network_of_the_floor_has_the_tensors_of_ours_and_the_same_logits(name: str) -> None:
-    net, ours = build(name).eval(), Model(ModelSpec(MODELS[name]), 2, 1)
+    net, ours = build(name).eval(), build_model(ModelSpec(MODELS[name]), 2, 1)
     put(net, ours)
     images = torch.rand(4, 1, 64, 64, generator=torch.Generator().manual_seed(1))
     with torch.no_grad():
         assert torch.allclose(net(images), ours(images), rtol=1e-4, atol=1e-5)
 
 
-def put(net: Any, ours: Model) -> None:
+def put(net: Any, ours: FlatModule) -> None:
     """Give a plain network the values of ours."""
     theirs, values = shared_state(net), ours.module.state_dict()
     assert tuple(theirs) == ours.layout.names
@@ -216,7 +218,7 @@ def test_floor_and_p2pftl_do_the_same_arithmetic(tmp_path: Path) -> None:
     }
     whole = floor.read(archive, Workload("M1", 1, images=len(plan.catalogue.samples)), [0])[0][0]
     for twin, (name, net) in enumerate(zip(names, nets, strict=True)):
-        put(net, Model(ModelSpec("compact"), 2, 1))
+        put(net, build_model(ModelSpec("compact"), 2, 1))
         rows = [sample.index for sample in plan.shards[name].train]
         assert len(rows) == work.images
         order = make_generator(1, "order", name, 0, 0).permutation(work.images)

@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from torchvision.models import squeezenet1_1
 
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.networks.custom_model import build_model
+from p2pftl.learning.networks.build import build_model
 from p2pftl.scenario.load import load_scenario
 from tests.runs import ROOT, write_scenario
 

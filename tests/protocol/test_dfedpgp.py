@@ -20,7 +20,6 @@ from p2pftl.learning.interfaces import (
     OptimizerState,
     RoundWorkload,
 )
-from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.training_loop import Objective, RowIndices, train_network
 from p2pftl.learning.transfer import DFedPGP
 from p2pftl.params import ParameterLayout, Vector
@@ -28,13 +27,14 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.partners import Epidemic
 from p2pftl.world.topologies import Complete, OnePeerExponential
+from tests.learning.classifiers import flatten_module
 from tests.runner.end_to_end.test_equal_conditions import SKEWED
 from tests.runs import write_scenario
 from tests.toys import Pull, play, toy
 
 TARGETS = {"ct-01": 2.0, "ct-02": -1.0, "ct-03": 0.5, "ct-04": 3.0}
-NETWORK = FlatModule(
-    nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False)), [torch.ones(2, 1)]
+NETWORK = flatten_module(
+    nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False)), torch.ones(2, 1)
 )
 
 

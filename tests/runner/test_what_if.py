@@ -16,7 +16,7 @@ from p2pftl.cli.main import app
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.networks.models import Model
+from p2pftl.learning.networks.build import build_model
 from p2pftl.results.device_logs import DeviceLogWriter
 from p2pftl.runner.what_if import score_rescanned_slices
 from p2pftl.scanner.simulator.device import SimulatedScanner
@@ -40,7 +40,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     logs = DeviceLogWriter(folder / "twins")
     for event in simulate_events("ct-01", [], 4.0):
         logs(event)
-    model = Model(ModelSpec(), 2, 3)
+    model = build_model(ModelSpec(), 2, 3)
     (folder / "models").mkdir()
     save_file(model.layout.unflatten(model.to_vector()), folder / "models" / "ct-01.safetensors")
     return folder
@@ -62,7 +62,7 @@ def test_the_model_that_is_scored_is_the_one_that_was_kept(run: Path, tmp_path: 
     """
     (tmp_path / "scenario.yaml").write_text((run / "scenario.yaml").read_text())
     (tmp_path / "models").mkdir()
-    model = Model(ModelSpec(), 2, 3)
+    model = build_model(ModelSpec(), 2, 3)
     tensors = model.layout.unflatten(model.to_vector())
     head = [
         name

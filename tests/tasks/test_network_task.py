@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import numpy as np
@@ -19,9 +18,10 @@ from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.learning.transfer import Full
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.tasks.interfaces import DataShape, TwinSetup
-from p2pftl.tasks.network_learner import NetworkObjective, move_tensors
+from p2pftl.tasks.network_objective import NetworkObjective, move_tensors
 from p2pftl.tasks.network_task import NetworkTask
 from p2pftl.tasks.segmentation.patches import PatchTargets
+from tests.learning.classifiers import uncached
 
 
 @dataclass(frozen=True)
@@ -91,8 +91,11 @@ def test_models_are_scored_without_dropout_after_local_training_that_diverged() 
 
 
 def test_targets_are_where_the_network_computes() -> None:
-    network: Any = SimpleNamespace(device=torch.device("meta"))
-    objective = NetworkObjective(network, Brightness(), make_images(4), Recipe(), (1, "ct-01", 0))
+    network = Brightness().build_inference_network(DataShape(("a", "b"), 32), 0)
+    network.device = torch.device("meta")
+    objective = NetworkObjective(
+        uncached(network), Brightness(), make_images(4), Recipe(), (1, "ct-01", 0)
+    )
     targets = objective.make_batch(np.arange(2), 0).targets
     assert targets.device.type == "meta"
     masks = PatchTargets(torch.zeros(1, 8), torch.ones(1, 2))

@@ -14,8 +14,6 @@ from p2pftl.learning.augmentation import augment_images
 from p2pftl.learning.distillation.interfaces import Student
 from p2pftl.learning.distillation.losses import PeerModel, compute_kl_loss
 from p2pftl.learning.interfaces import Batch
-from p2pftl.learning.networks.models import Model
-from p2pftl.learning.training import compute_logits
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
 
@@ -44,14 +42,12 @@ class DPSGDPeerModel(PeerModel):
         super().__init__(
             student, vector, (share, share), keep_peer=False, ce_weights=(1 - share, 1 - share)
         )
-        assert isinstance(student.model, Model)
-        assert isinstance(student.peer_model, Model)
         self.private_model, self.proxy, self.key = student.model, student.peer_model, student.key
         self.noise, self.clip, self.steps = noise, clip, 0
 
     def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
         with torch.no_grad():
-            peer_logits = compute_logits(self.proxy, batch)
+            peer_logits = self.proxy.forward_from(batch.inputs, batch.depth)
         self._step()
         kl_loss = compute_kl_loss(peer_logits, logits)
         return self.ce_weights[0] * loss + self.kl_weights[0] * kl_loss

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.interfaces import Batch, Teacher
+from p2pftl.learning.interfaces import Teacher
 from p2pftl.learning.transfer import TrainingPlan
 from p2pftl.params import ParameterLayout, Vector
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from p2pftl.learning.config import Recipe
-    from p2pftl.learning.feature_cache import CachedFeatures
     from p2pftl.learning.interfaces import DistillationLoss
     from p2pftl.learning.networks.flat_module import FlatModule
     from p2pftl.learning.training_loop import Objective
@@ -28,7 +29,8 @@ class Student:
         peer_model: second network, for another model
         recipe: optimizer, batches and augmentation
         key: seed, twin and round
-        features: cache for the output of frozen layers of `model`, None for no cache
+        make_objective: returns the batches and the loss of the task for one of the two networks
+        iterate_outputs: yields the output of `model` for all data in order, without augmentation
     """
 
     model: FlatModule
@@ -37,24 +39,8 @@ class Student:
     cohort: Any
     recipe: Recipe
     key: tuple[int, str, int]
-    features: CachedFeatures | None = None
-
-    def make_objective(self, network: FlatModule) -> Objective:
-        """Return the batches and the loss of the task, computed with one of the two networks."""
-        from p2pftl.learning.networks.models import Model
-        from p2pftl.learning.training import ClassificationObjective
-
-        assert isinstance(network, Model)
-        features = self.features if network is self.model else None
-        return ClassificationObjective(network, self.cohort, self.recipe, self.key, features)
-
-    def iterate_samples(self) -> Iterator[Batch]:
-        """Yield all training data in order, without augmentation."""
-        import torch
-
-        for rows in self.cohort.split_for_inference():
-            images, labels = self.cohort.images(rows), self.cohort.labels[rows]
-            yield Batch(torch.from_numpy(images), torch.from_numpy(labels))
+    make_objective: Callable[[FlatModule], Objective]
+    iterate_outputs: Callable[[], Iterator[Tensor]]
 
 
 class DistillationPolicy(Protocol):

@@ -16,12 +16,11 @@ from torch.nn.functional import cosine_similarity, kl_div, log_softmax
 from p2pftl import codes
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
+from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import Batch, DistillationLoss, Teacher, TrainingDiverged
 from p2pftl.learning.metrics import iterate_logits
 from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.networks.flat_module import FlatModule
-from p2pftl.learning.networks.models import Model
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
 from p2pftl.learning.training_loop import TrainingResult, clip_gradient, train_network
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
@@ -373,22 +372,12 @@ class EmbeddingHook:
 
 
 def compute_embeddings(
-    model: Model,
-    vector: Vector,
-    cohort: Cohort,
-    features: CachedFeatures | None = None,
-    depth: int = 0,
+    features: CachedFeatures, vector: Vector, cohort: Cohort, frozen: int = 0
 ) -> npt.NDArray[np.float64]:
-    """Return the embeddings [images, width] of a cohort.
-
-    Args:
-        model: network to compute with; its parameters are overwritten
-        features: cache for the output of frozen layers; it does not change the result
-        depth: number of frozen layer groups
-    """
-    hook = EmbeddingHook(model)
+    """Return the embeddings [images, width] of a cohort; the arguments as for `iterate_logits`."""
+    hook = EmbeddingHook(features.network)
     try:
-        batches = iterate_logits(model, vector, FeatureRequest(cohort, depth), features)
+        batches = iterate_logits(features, vector, cohort, frozen)
         parts = [hook.embeddings.cpu().numpy().astype(np.float64) for _ in batches]
     finally:
         hook.close()
@@ -424,10 +413,5 @@ def _compute_cohort_logits(student: Student, vector: Vector) -> npt.NDArray[np.f
     """Return the logits for the student's data, [images or voxels, classes]."""
     student.model.load(vector)
     student.model.freeze()
-    objective = student.make_objective(student.model)
-    objective.begin_phase(Phase(()), 0)
-    parts = [
-        flatten_logits(objective.compute_outputs(batch)).cpu()
-        for batch in student.iterate_samples()
-    ]
+    parts = [flatten_logits(outputs).cpu() for outputs in student.iterate_outputs()]
     return torch.cat(parts).numpy()

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 from torch.nn.functional import mse_loss
 
-from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.class_statistics import count_classes
-from p2pftl.learning.distillation.losses import EmbeddingHook, compute_embeddings
+from p2pftl.learning.distillation.losses import EmbeddingHook
 from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.networks.flat_module import FlatModule
-from p2pftl.learning.networks.models import Model
 from p2pftl.learning.transfer import Phase
 from p2pftl.params import Vector
 
@@ -70,20 +69,23 @@ def compute_prototypes(sums: Vector, classes: int) -> tuple[Vector, np.ndarray]:
     return prototypes, known
 
 
-def sum_class_embeddings(model: Model, vector: Vector, cohort: Cohort, min_images: int) -> Vector:
+def sum_class_embeddings(
+    embeddings: npt.NDArray[np.float64],
+    labels: npt.NDArray[np.int64],
+    classes: int,
+    min_images: int,
+) -> Vector:
     """Return [sum of embeddings per class, classes x width | images per class] of a cohort.
 
     The sums are in float64, in the order of the cohort.
 
     Args:
-        model: network to compute with; its parameters are overwritten
+        embeddings: [images, width]
         min_images: a class with fewer images counts as absent: zeros
     """
-    embeddings = compute_embeddings(model, vector, cohort)
-    classes = count_classes(model.layout)
-    counts = np.bincount(cohort.labels, minlength=classes)
+    counts = np.bincount(labels, minlength=classes)
     counts[counts < min_images] = 0
     sums = np.zeros((classes, embeddings.shape[1]))
     for label in np.flatnonzero(counts):
-        sums[label] = embeddings[cohort.labels == label].sum(0)
+        sums[label] = embeddings[labels == label].sum(0)
     return np.concatenate((sums.ravel(), counts)).astype(np.float32)

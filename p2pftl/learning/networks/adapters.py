@@ -35,7 +35,7 @@ def insert_adapters(
 
     The adapter of group k is named adapter<k> and is registered right before the first module of
     that group, so the parameters stay in the order of the groups. The forward pass of a torchvision
-    network may skip it; `GroupedNetwork.group_modules` includes it.
+    network may skip it; that of a `StagedNetwork` does not.
 
     Args:
         network: the network; it is changed in place

@@ -2,92 +2,148 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+import math
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from p2pftl.learning.config import Embedding, ModelSpec
+from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.adapters import insert_adapters
-from p2pftl.learning.networks.multilevel_head import build_feature_levels, replace_with_linear_head
+from p2pftl.learning.networks.inputs import (
+    GREY_MEAN,
+    GREY_STD,
+    IMAGENET_MEAN,
+    IMAGENET_STD,
+    Normalise,
+)
+from p2pftl.learning.networks.multilevel_head import replace_with_linear_head, run_level
+from p2pftl.learning.networks.structure import GroupedNetwork, read_structure
+from p2pftl.learning.transfer import find_adapters
+from p2pftl.params import Vector
+from p2pftl.rng import make_generator
 
-IMAGENET_MEAN = (0.485, 0.456, 0.406)
-IMAGENET_STD = (0.229, 0.224, 0.225)
+HEAD_STD = 0.01
+"""Standard deviation of the initial weights of a head."""
 _CONVOLUTIONS = {2: nn.Conv2d, 3: nn.Conv3d}
 _BATCH_NORMS = {2: nn.BatchNorm2d, 3: nn.BatchNorm3d}
 
 
-@dataclass(frozen=True)
-class GroupedNetwork:
-    """A network without values, divided into layer groups.
+class StagedNetwork(GroupedNetwork):
+    """A network whose modules are run one after the other, for images from 0 to 1.
+
+    Args:
+        module: gives its children, which keep their names
+        groups: paths of the modules of each layer group, input first, head last
+        grey: whether it takes one channel; else three, normalised as ImageNet
+        flatten_after: path of the module after which [B, C, 1, 1] is flattened to [B, C]
+        output_channels: output channels of each group except the head
 
     Attributes:
-        module: the network, on the meta device
-        groups: module prefixes per layer group, input first, head last
-        mean: mean of the training images per input channel; a grey image is repeated to as many
-            channels
-        std: their standard deviation per input channel
-        flatten_after: prefix of the module after which the network's own forward pass flattens
-            [B, C, 1, 1] to [B, C]
-        output_channels: output channels of each group except the head
-        embedding: input of the head, see `ModelSpec`
+        is_multilevel: whether the head sees the output of every group, see `multilevel_head`
     """
 
-    module: nn.Module
-    groups: tuple[tuple[str, ...], ...]
-    mean: tuple[float, ...] = IMAGENET_MEAN
-    std: tuple[float, ...] = IMAGENET_STD
-    flatten_after: str = ""
-    output_channels: tuple[int, ...] = ()
-    embedding: Embedding = "last"
+    def __init__(
+        self,
+        module: nn.Module,
+        groups: tuple[tuple[str, ...], ...],
+        *,
+        grey: bool = False,
+        flatten_after: str = "",
+        output_channels: tuple[int, ...] = (),
+    ) -> None:
+        super().__init__()
+        mean, std = ((GREY_MEAN,), (GREY_STD,)) if grey else (IMAGENET_MEAN, IMAGENET_STD)
+        self.normalise = Normalise(mean, std)
+        for name, child in module.named_children():
+            self.add_module(name, child)
+        self.groups, self.flatten_after = groups, flatten_after
+        self.output_channels, self.is_multilevel = output_channels, False
 
-    def group_modules(self) -> tuple[nn.Module, ...]:
-        """Return one module per layer group, to be run one after the other.
+    def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
+        head = len(self.groups) - 1
+        for depth in range(start, stop):
+            if self.is_multilevel and depth < head:
+                group, widths = partial(self._run_group, depth), self.output_channels[:depth]
+                values = run_level(group, values, widths, last=depth == head - 1)
+            else:
+                values = self._run_group(depth, values)
+        return values
 
-        They share their parameters with `module`.
-        """
-        *body, head = (nn.Sequential(*self._submodules(prefixes)) for prefixes in self.groups)
-        if self.embedding == "last":
-            return (*body, head)
-        return (*build_feature_levels(body, self.output_channels), head)
-
-    def _submodules(self, prefixes: tuple[str, ...]) -> Iterator[nn.Module]:
-        for prefix in prefixes:
-            yield self.module.get_submodule(prefix)
-            if prefix == self.flatten_after:
-                yield nn.Flatten(1)
-
-    def group_of(self, name: str) -> int:
-        """Return the layer group of the module or parameter called `name`."""
-        for depth, prefixes in enumerate(self.groups):
-            if any(name == prefix or name.startswith(prefix + ".") for prefix in prefixes):
-                return depth
-        raise KeyError(name)
-
-
-def build_backbone(spec: ModelSpec, classes: int) -> GroupedNetwork:
-    """Return the backbone of `spec` with torch's initial values; for volumes it is `compact`."""
-    return _build_compact(classes, 3) if spec.volume_slices else BACKBONES[spec.backbone](classes)
+    def _run_group(self, depth: int, values: Tensor) -> Tensor:
+        values = values if depth else self.normalise(values)
+        for path in self.groups[depth]:  # by name, because LoRA replaces modules
+            values = self.get_submodule(path)(values)
+            values = values.flatten(1) if path == self.flatten_after else values
+        return values
 
 
-def build_network(spec: ModelSpec, classes: int) -> GroupedNetwork:
-    """Return the network of `spec` without its weights, with a head for `classes` classes."""
-    # The meta device holds no values, so this draws no random numbers and takes no time.
+def build_backbone(spec: ModelSpec, classes: int) -> StagedNetwork:
+    """Return the network of `spec` with torch's initial values; for volumes it is `compact`."""
+    network = (
+        _build_compact(classes, 3) if spec.volume_slices else BACKBONES[spec.backbone](classes)
+    )
+    if spec.adapters:
+        network.groups = insert_adapters(network, network.groups, spec.adapters)
+    if spec.embedding == "all":
+        width = sum(network.output_channels)
+        head = replace_with_linear_head(network, network.groups[-1], width, classes)
+        network.groups, network.is_multilevel = (*network.groups[:-1], (head,)), True
+    return network
+
+
+def build_empty_backbone(spec: ModelSpec, classes: int) -> StagedNetwork:
+    """Return the network of `spec` on the meta device, which draws nothing and takes no time."""
     with torch.device("meta"), _SkipNormalInit():
-        network = build_backbone(spec, classes)
-        if spec.adapters:
-            groups = insert_adapters(network.module, network.groups, spec.adapters)
-            network = replace(network, groups=groups)
-        if spec.embedding == "all":
-            head = replace_with_linear_head(
-                network.module, network.groups[-1], sum(network.output_channels), classes
-            )
-            network = replace(network, groups=(*network.groups[:-1], (head,)), embedding="all")
-        return network
+        return build_backbone(spec, classes)
+
+
+def build_seeded_backbone(spec: ModelSpec, classes: int, seed: int) -> StagedNetwork:
+    """Return the network of `spec` with values that depend on `seed` and their names alone.
+
+    Weights are drawn from N(0, 2 / fan_in) (He et al. 2015), the head from N(0, 0.01^2); the layer
+    that ends an adapter is 0.
+    """
+    network = build_empty_backbone(spec, classes)
+    layout = read_structure(network).layout
+    deviations = dict.fromkeys(layout.names_in_groups(layout.depth - 1), HEAD_STD)
+    deviations |= {name: 0.0 for name in find_adapters(layout) if name.endswith(".up.weight")}
+    initialise_network(network, seed, lambda name, he: deviations.get(name, he))
+    return network
+
+
+def initialise_network(
+    network: nn.Module, seed: int, choose_std: Callable[[str, float], float]
+) -> None:
+    """Give a network, which may be on the meta device, new values; see `draw_initial_values`."""
+    values = {
+        name: torch.from_numpy(draw_initial_values(name, tensor.shape, seed, choose_std))
+        if tensor.is_floating_point()
+        else torch.zeros(tensor.shape, dtype=tensor.dtype)
+        for name, tensor in network.state_dict().items()
+    }
+    network.load_state_dict(values, assign=True)
+
+
+def draw_initial_values(
+    name: str, shape: tuple[int, ...], seed: int, choose_std: Callable[[str, float], float]
+) -> Vector:
+    """Return normal numbers for a weight; a norm's scale and variance are 1, other vectors 0.
+
+    Args:
+        choose_std: returns the standard deviation, given the name and that of He et al. 2015
+    """
+    if len(shape) == 1:
+        return np.full(shape, name.endswith((".weight", ".running_var")), np.float32)
+    std = choose_std(name, math.sqrt(2 / math.prod(shape[1:])))
+    if not std:
+        return np.zeros(shape, np.float32)
+    values = make_generator(seed, "init", name).standard_normal(math.prod(shape), np.float32)
+    return (values * np.float32(std)).reshape(shape)
 
 
 class _SkipNormalInit(TorchFunctionMode):
@@ -141,7 +197,7 @@ def _conv_norm_relu(inputs: int, outputs: int, dimensions: int, kernel: int = 3)
     )
 
 
-def _build_compact(classes: int, dimensions: int = 2) -> GroupedNetwork:
+def _build_compact(classes: int, dimensions: int = 2) -> StagedNetwork:
     """Build our own network (about 89,000 parameters) for small grey images and short training.
 
     It uses BatchNorm, not GroupNorm: on synthetic CT slices (ground glass or not, 8 twins,
@@ -158,12 +214,10 @@ def _build_compact(classes: int, dimensions: int = 2) -> GroupedNetwork:
     module.add_module("pool", _MeanMaxPool())
     module.add_module("head", nn.Linear(192, classes))
     groups = (("stem",), ("block1",), ("block2",), ("block3", "pool"), ("head",))
-    return GroupedNetwork(
-        module, groups, mean=(0.5,), std=(0.35,), output_channels=(16, 32, 64, 192)
-    )
+    return StagedNetwork(module, groups, grey=True, output_channels=(16, 32, 64, 192))
 
 
-def _build_squeezenet(classes: int, linear: bool = False) -> GroupedNetwork:
+def _build_squeezenet(classes: int, linear: bool = False) -> StagedNetwork:
     from torchvision.models import squeezenet1_1  # a second of imports, only where it is used
 
     module = squeezenet1_1(num_classes=classes)
@@ -171,7 +225,7 @@ def _build_squeezenet(classes: int, linear: bool = False) -> GroupedNetwork:
         module.classifier[2] = nn.Identity()
     blocks = (("0", "1", "2"), ("3", "4", "5"), ("6", "7", "8"), ("9", "10"), ("11", "12"))
     groups = tuple(tuple(f"features.{layer}" for layer in block) for block in blocks)
-    return GroupedNetwork(
+    return StagedNetwork(
         module,
         (*groups, ("classifier",)),
         flatten_after="classifier",
@@ -179,14 +233,14 @@ def _build_squeezenet(classes: int, linear: bool = False) -> GroupedNetwork:
     )
 
 
-def _build_mobilenet(classes: int) -> GroupedNetwork:
+def _build_mobilenet(classes: int) -> StagedNetwork:
     from torchvision.models import mobilenet_v3_small
 
     module = mobilenet_v3_small(num_classes=classes)
     blocks = (("0",), ("1",), ("2", "3"), ("4", "5", "6"), ("7", "8"), ("9", "10", "11", "12"))
     groups = tuple(tuple(f"features.{layer}" for layer in block) for block in blocks)
     groups = (*groups, ("avgpool", "classifier.0", "classifier.1"))
-    return GroupedNetwork(
+    return StagedNetwork(
         module,
         (*groups, ("classifier.2", "classifier.3")),
         flatten_after="avgpool",
@@ -194,12 +248,12 @@ def _build_mobilenet(classes: int) -> GroupedNetwork:
     )
 
 
-def _build_resnet(classes: int) -> GroupedNetwork:
+def _build_resnet(classes: int) -> StagedNetwork:
     from torchvision.models import resnet18
 
     stem = ("conv1", "bn1", "relu", "maxpool")
     groups = (stem, ("layer1",), ("layer2",), ("layer3",), ("layer4", "avgpool"), ("fc",))
-    return GroupedNetwork(
+    return StagedNetwork(
         resnet18(num_classes=classes),
         groups,
         flatten_after="avgpool",
@@ -207,7 +261,7 @@ def _build_resnet(classes: int) -> GroupedNetwork:
     )
 
 
-BACKBONES: dict[str, Callable[[int], GroupedNetwork]] = {
+BACKBONES: dict[str, Callable[[int], StagedNetwork]] = {
     "compact": _build_compact,
     "squeezenet1_1": _build_squeezenet,
     "squeezenet1_1_linear": partial(_build_squeezenet, linear=True),

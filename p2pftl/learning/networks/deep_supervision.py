@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pftl.learning.networks.flat_module import iterate_tensors
+from p2pftl.learning.networks.structure import iterate_tensors
 
 
 class SeveralOutputs(tuple[Tensor, ...]):

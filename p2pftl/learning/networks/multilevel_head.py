@@ -8,65 +8,35 @@ group's output (Head2Toe, Evci et al. 2022, without its feature selection).
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
 
 
-class FeatureLevel(nn.Module):
-    """A layer group that passes on its features and a summary of them and of all earlier ones.
+def run_level(
+    group: Callable[[Tensor], Tensor], values: Tensor, widths: Sequence[int], *, last: bool
+) -> Tensor:
+    """Run a layer group; pass on its features, and a summary of them and of all earlier ones.
 
     Groups pass on one matrix [B, H x W x channels + summaries]. Its features are channels-last as
-    before, so it can be cached and batched like other features. Images must be square. The last
-    group returns only the summaries [B, summaries], the embedding.
-    """
-
-    def __init__(self, group: nn.Module, channels: int, summary_size: int, last: bool) -> None:
-        """Wrap a layer group.
-
-        Args:
-            channels: channels of the incoming features; 0 if images come in
-            summary_size: length of the incoming summaries; 0 if images come in
-            last: whether it is the last group before the head
-        """
-        super().__init__()
-        self.group = group
-        self.channels = channels
-        self.summary_size = summary_size
-        self.last = last
-
-    def forward(self, values: Tensor) -> Tensor:
-        features, summaries = self._split_summaries(values) if self.channels else (values, [])
-        output = self.group(features)
-        summaries.append(_summarize_features(output))
-        if self.last:
-            return torch.cat(summaries, 1)
-        return torch.cat([output.permute(0, 2, 3, 1).flatten(1), *summaries], 1)
-
-    def _split_summaries(self, values: Tensor) -> tuple[Tensor, list[Tensor]]:
-        size = values.shape[1] - self.summary_size
-        features, summaries = values[:, :size], values[:, size:]
-        side = math.isqrt(size // self.channels)
-        return features.view(-1, side, side, self.channels).permute(0, 3, 1, 2), [summaries]
-
-
-def build_feature_levels(
-    groups: Sequence[nn.Module], widths: Sequence[int]
-) -> Iterator[FeatureLevel]:
-    """Yield each layer group of a body as a `FeatureLevel`.
+    before, so it can be cached and batched like other features. Images must be square.
 
     Args:
-        groups: layer groups, input first
-        widths: output channels of each group
+        widths: output channels of each earlier group; empty if images come in
+        last: whether it is the last group before the head, which returns only the summaries
     """
-    for depth, group in enumerate(groups):
-        yield FeatureLevel(
-            group,
-            widths[depth - 1] if depth else 0,
-            sum(widths[:depth]),
-            last=depth == len(groups) - 1,
-        )
+    summaries = []
+    if widths:
+        size = values.shape[1] - sum(widths)
+        side = math.isqrt(size // widths[-1])
+        summaries.append(values[:, size:])
+        values = values[:, :size].view(-1, side, side, widths[-1]).permute(0, 3, 1, 2)
+    output = group(values)
+    summaries.append(summarize_features(output))
+    if last:
+        return torch.cat(summaries, 1)
+    return torch.cat([output.permute(0, 2, 3, 1).flatten(1), *summaries], 1)
 
 
 def replace_with_linear_head(
@@ -95,7 +65,7 @@ def replace_with_linear_head(
     return last
 
 
-def _summarize_features(features: Tensor) -> Tensor:
+def summarize_features(features: Tensor) -> Tensor:
     """Return the mean over the pixels of features [B, C, H, W] or [B, C].
 
     It is scaled to a root mean square of 1, so that no level dominates the others.

@@ -8,12 +8,14 @@ from pathlib import Path
 from typing import Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.hub import get_dir
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.transfer import find_adapters
+from p2pftl.params import ParameterLayout
 
 _OLD_DENSENET_NAME = r"(denselayer\d+\.(?:norm|conv))\.([12])"
 _MAX_NAMES = 3  # names listed in one error message
@@ -27,6 +29,27 @@ class PretrainedSpec(Protocol):
 
     @property
     def backbone(self) -> str: ...
+
+
+def load_module_weights(
+    module: nn.Module, layout: ParameterLayout, spec: ModelSpec, name: str = ""
+) -> None:
+    """Load `spec.weights`; tied weights and constants may be missing there, adapters start new.
+
+    Args:
+        name: what an error calls the network; by default its backbone
+
+    Raises:
+        ScenarioError: E127
+    """
+    state = module.state_dict()
+    ignored = {name for name in state if not state[name].is_floating_point()}
+    ignored.update(find_adapters(layout) if spec.adapters else ())
+    ignored.update(() if spec.head else layout.names_in_groups(layout.depth - 1))
+    shapes = {name: tuple(state[name].shape) for name in state if name not in ignored}
+    optional = shapes.keys() - set(layout.names)
+    tensors = load_pretrained_weights(spec, shapes, frozenset(ignored), optional, name)
+    module.load_state_dict(tensors, strict=False)
 
 
 def load_pretrained_weights(

@@ -230,7 +230,7 @@ class Proxy:
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
         if self.backbone is not None:
-            from p2pftl.learning.networks.models import get_model_layout
+            from p2pftl.learning.networks.build import get_model_layout
 
             layout = get_model_layout(self.proxy_spec(spec), count_classes(layout))
         return replace(layout, names=tuple(PROXY_PREFIX + name for name in layout.names))

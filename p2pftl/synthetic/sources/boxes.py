@@ -21,6 +21,7 @@ from annotated_types import Interval
 
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
+from p2pftl.cache_folder import get_cache_folder
 from p2pftl.data.boxes import BoxCohort, Boxes, find_bounding_slices, label_images, project_boxes
 from p2pftl.data.cohort import Catalogue, DataSource, ProgressCallback, Sample, Shard
 from p2pftl.data.scanner import Scanner
@@ -34,7 +35,6 @@ from p2pftl.synthetic.sources.thorax import (
     assign_scanners,
     choose_pathology,
     draw_labels,
-    get_cache_folder,
     map_shards,
 )
 

@@ -18,6 +18,7 @@ import numpy.typing as npt
 from annotated_types import Interval
 
 from p2pftl import codes
+from p2pftl.cache_folder import get_cache_folder
 from p2pftl.data.cohort import (
     Catalogue,
     Cohort,
@@ -273,12 +274,6 @@ def map_shards(
         )
         for twin, shard in shards.items()
     }
-
-
-def get_cache_folder(cache: str) -> Path:
-    """Return the folder `cache`, or the default one if it is empty."""
-    folder = cache or os.environ.get("P2PFTL_CACHE") or "~/.cache/p2pftl"
-    return Path(folder).expanduser().absolute()
 
 
 def make_cache_error(reason: str) -> DataError:

@@ -20,6 +20,7 @@ from annotated_types import Interval
 
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
+from p2pftl.cache_folder import get_cache_folder
 from p2pftl.data.cohort import Catalogue, DataSource, ProgressCallback, Sample, Shard, Window
 from p2pftl.data.findings import Finding
 from p2pftl.data.scanner import Scanner
@@ -32,7 +33,6 @@ from p2pftl.synthetic.sources.names import RANDOM_KEY, UNRENDERED
 from p2pftl.synthetic.sources.thorax import (
     COMMON_TEST,
     assign_scanners,
-    get_cache_folder,
     map_shards,
 )
 

@@ -13,7 +13,6 @@ from torch.nn.functional import pad, scaled_dot_product_attention
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState, Teacher
-from p2pftl.learning.training import compute_class_loss
 from p2pftl.params import Vector
 from p2pftl.rng import derive_seed
 from p2pftl.strategies.knowledge.experts import Experts
@@ -79,11 +78,13 @@ class ExpertsTask(ExtendedParametersTask[Experts]):
         cohort = self.task.cohort("train", data)
         embeddings, heads, gate = self._read_mixture(vector, cohort, round, data)
         labels = torch.tensor(cohort.labels)
+        key = self.task.seed, self.task.name, round
+        objective = self.task.make_objective(cohort, self.task.recipe, key)
         optimizer = torch.optim.Adam([gate.requires_grad_()], self.policy.lr)
         for _ in range(self.policy.steps):
             optimizer.zero_grad()
             logits = MIXTURES[self.policy.gate](embeddings, heads, gate)
-            compute_class_loss(logits, labels, cohort, self.task.recipe).backward()  # type: ignore[no-untyped-call]
+            objective.compute_loss(logits, labels).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
         _, stored_gate, _ = self._view_experts(vector)
         stored_gate[: len(gate)] = gate.detach().numpy()

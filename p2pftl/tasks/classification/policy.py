@@ -5,13 +5,13 @@ This module imports no torch, so that reading a scenario is fast.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from p2pftl.learning.config import CLASSIFICATION_METRICS, CustomModelSpec
+from p2pftl.learning.config import CLASSIFICATION_METRICS, Compute
 from p2pftl.metrics import ImageMetric, MetricSet
-from p2pftl.params import ParameterLayout
 from p2pftl.rng import derive_seed
 from p2pftl.strategies.knowledge.experts import Experts
 from p2pftl.strategies.knowledge.policies import (
@@ -27,13 +27,13 @@ from p2pftl.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
     DataKind,
     DataShape,
-    TaskPolicy,
     TwinSetup,
     join_names,
 )
+from p2pftl.tasks.network_task import NetworkTask
 
 if TYPE_CHECKING:
-    from torch import Tensor
+    from torch import Tensor, nn
 
     from p2pftl.data.cohort import Cohort
     from p2pftl.learning.interfaces import Task
@@ -42,12 +42,13 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Classification(TaskPolicy):
+class Classification(NetworkTask):
     """Classify images with the configured model."""
 
     metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "volume_labels")
     has_class_logits: ClassVar[bool] = True
+    max_gradient_norm: ClassVar[float] = math.inf
     unsupported: ClassVar[Mapping[str, str]] = {
         "cloud=universal": UNSUPPORTED_SETTINGS["cloud=universal"]
     }
@@ -61,18 +62,40 @@ class Classification(TaskPolicy):
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return f"to tell apart {join_names(classes)}"
 
-    def get_layout(self, data: DataShape) -> ParameterLayout:
-        from p2pftl.learning.networks.custom_model import build_model, find_layout
+    def build_network(self, data: DataShape) -> nn.Module:
+        from p2pftl.tasks.image_network import build_image_network
 
-        classes = len(data.classes)
-        if data.model.weights is None:
-            return find_layout(data.model, classes)
-        return build_model(data.model, classes, 0).layout  # checks that the weights fit
+        return build_image_network(data.model, len(data.classes))
 
-    def build_inference_network(self, data: DataShape, seed: int) -> FlatModule:
-        from p2pftl.learning.networks.custom_model import build_model
+    def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
+        from p2pftl.learning.networks.build import build_model
 
-        return build_model(data.model, len(data.classes), seed)
+        spec = replace(data.model, image_size=data.size)
+        return build_model(spec, len(data.classes), seed, compute)
+
+    def make_example_targets(self, outputs: Tensor) -> Tensor:
+        import torch
+
+        return torch.arange(len(outputs)) % outputs.shape[1]
+
+    def compute_loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean cross-entropy."""
+        from torch.nn.functional import cross_entropy
+
+        return cross_entropy(outputs, targets)
+
+    def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, Any]:
+        from p2pftl.learning.metrics import flatten_score, score_logits
+        from p2pftl.tasks.image_network import compute_answers
+
+        logits = compute_answers(network, cohort)
+        return flatten_score(score_logits(logits, cohort, with_predictions=False))
+
+    def list_answers(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> tuple[Any, Any]:
+        """Return the true classes [N], and the probabilities [N, classes]."""
+        from p2pftl.tasks.image_network import compute_answers
+
+        return cohort.labels, compute_answers(network, cohort).double().softmax(1).numpy()
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
@@ -83,34 +106,12 @@ class Classification(TaskPolicy):
         return tabulate_classes(compute_answers(network, cohort), card["classes"])
 
     def build_task(self, setup: TwinSetup) -> Task:
-        from p2pftl.learning.feature_cache import CachedFeatures
-        from p2pftl.learning.networks.custom_model import build_model
         from p2pftl.tasks.classification.task import ClassificationTask
+        from p2pftl.tasks.network_learner import list_learner_fields
 
-        spec, classes = setup.data.model, len(setup.data.classes)
-        model = setup.make_once(
-            "model", lambda: build_model(spec, classes, setup.seed, setup.compute)
-        )
-        knowledge, peer_model = setup.knowledge, None
-        if knowledge is not None and not has_extra_parameters(knowledge):
-            # The constants of a network of one's own may come from its weights.
-            peer_spec = spec if isinstance(spec, CustomModelSpec) else replace(spec, weights=None)
-            peer_model = setup.make_once(
-                "peer model", lambda: build_model(peer_spec, classes, setup.seed, setup.compute)
-            )
         task = ClassificationTask(
-            setup.name,
-            model,
-            setup.make_once("start", model.to_vector),
-            setup.cohorts,
-            setup.recipe,
-            setup.transfer,
-            setup.seed,
-            classes,
-            setup.make_once("features", lambda: CachedFeatures(model, setup.feature_cache)),
-            knowledge,
-            peer_model,
-            setup.extra_metrics,
+            **list_learner_fields(self, setup),
+            classes=len(setup.data.classes),
             own_test_rows=setup.own_test_rows,
         )
         return _extend_task(task, setup)
@@ -130,7 +131,7 @@ def _extend_task(task: ClassificationTask, setup: TwinSetup) -> Task:
         return task
     layout = extend_layout(task.layout, spec, policy)
     if isinstance(policy, Proxy):
-        from p2pftl.learning.networks.custom_model import build_model
+        from p2pftl.learning.networks.build import build_model
         from p2pftl.tasks.classification.proxy import ProxyTask
 
         seed = derive_seed(setup.seed, "proxy")

@@ -54,8 +54,9 @@ class PrototypeTask(ExtendedParametersTask[Prototypes]):
             task.transfer,
             optimizer_state,
         )
+        embeddings = task.embed_images(result.vector, student.cohort, round, data)
         own_sums = sum_class_embeddings(
-            task.model, result.vector, student.cohort, self.policy.min_images_per_class
+            embeddings, student.cohort.labels, task.classes, self.policy.min_images_per_class
         )
         return LocalTrainingResult(
             np.concatenate((result.vector, own_sums)),

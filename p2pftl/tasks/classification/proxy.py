@@ -19,7 +19,7 @@ from p2pftl.learning.interfaces import (
     Teacher,
     TrainingDiverged,
 )
-from p2pftl.learning.networks.models import Model
+from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.params import Vector, count_elements
 from p2pftl.strategies.knowledge.policies import Proxy
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
@@ -36,7 +36,7 @@ class ProxyTask(ExtendedParametersTask[Proxy]):
         initial_proxy: parameters of the proxy that every twin starts with
     """
 
-    proxy_model: Model
+    proxy_model: FlatModule
     initial_proxy: Vector
 
     def initial_parameters(self) -> Vector:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,80 +12,26 @@ import torch
 from torch import Tensor
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Recipe
-from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.learning.distillation.losses import compute_embeddings, train_with_teachers
-from p2pftl.learning.feature_cache import CachedFeatures, FeatureRequest
-from p2pftl.learning.interfaces import (
-    CurrentData,
-    LocalTrainingResult,
-    OptimizerState,
-    Teacher,
-)
-from p2pftl.learning.metrics import flatten_score, iterate_logits, score_logits
-from p2pftl.learning.networks.models import Model
-from p2pftl.learning.training import (
-    ClassificationObjective,
-    compute_log_priors,
-)
-from p2pftl.learning.training_loop import TrainingKey, count_frozen_groups
-from p2pftl.metrics import ImageMetric
+from p2pftl.learning.distillation.losses import compute_embeddings
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.metrics import compute_log_priors, flatten_score, iterate_logits, score_logits
 from p2pftl.params import Vector
-from p2pftl.tasks.local_task import LocalTask
+from p2pftl.tasks.network_learner import NetworkLearner
 
 OWN_PATIENTS = ("validation", "own_test")
 """Splits with patients of the twin's own site."""
 
 
 @dataclass(frozen=True)
-class ClassificationTask(LocalTask):
-    """Trains and scores a model on a twin's own training and validation studies.
-
-    All twins are tested on the same test cohort.
+class ClassificationTask(NetworkLearner):
+    """A learner that also gives predictions, scores with the site's class prior, and embeddings.
 
     Attributes:
-        features: cached outputs of frozen layers, shared by the twins of a process; None: no cache
-        knowledge: how the twin learns from received models; needs `peer_model`
-        peer_model: second network, for a received model; shared too
-        extra_metrics: further metrics by key
         own_test_rows: rows of the test cohort that are of the twin's own site
     """
 
-    model: Model
     classes: int
-    features: CachedFeatures | None = None
-    knowledge: DistillationPolicy | None = None
-    peer_model: Model | None = None
-    extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
     own_test_rows: tuple[int, ...] = field(default=(), kw_only=True)
-
-    def train_locally(
-        self,
-        vector: Vector,
-        round: int,
-        data: CurrentData,
-        optimizer_state: OptimizerState | None,
-        teachers: Sequence[Teacher] = (),
-    ) -> LocalTrainingResult:
-        """Train on the current data.
-
-        Raises:
-            TrainingDiverged: E340
-        """
-        if not teachers or self.knowledge is None or self.peer_model is None:
-            return super().train_locally(vector, round, data, optimizer_state)
-        student = self.make_student(vector, round, data, self.peer_model)
-        plan = self.training_plan(round, data)
-        return self.summarise_training(
-            train_with_teachers(
-                student, teachers, self.knowledge, plan, self.transfer, optimizer_state
-            )
-        )
-
-    def make_objective(
-        self, cohort: Cohort, recipe: Recipe, key: TrainingKey
-    ) -> ClassificationObjective:
-        return ClassificationObjective(self.model, cohort, recipe, key, self.features)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of `vector`; outputs of layers frozen in `round` may be cached.
@@ -96,16 +42,8 @@ class ClassificationTask(LocalTask):
         cohort = self.cohort(split, data)
         if len(cohort) == 0:
             return {}
-        request = FeatureRequest(cohort, self._count_frozen(round, data), shared=split == "test")
-        logits = torch.cat(list(iterate_logits(self.model, vector, request, self.features)))
-        return self.score_outputs(logits, split, data)
-
-    def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
-        """Return the logits of the model `vector` for images, as `score` gets them in 32 bits."""
-        self.model.load(vector)
-        self.model.freeze()
-        with self.model.use_32_bits():
-            return [self.model(images).cpu()]
+        batches = iterate_logits(self.cache, vector, cohort, self.count_frozen(round, data))
+        return self.score_outputs(torch.cat(list(batches)), split, data)
 
     def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
         """Return the metrics of logits [N, classes] for the images of `split`, as `score` does."""
@@ -129,29 +67,4 @@ class ClassificationTask(LocalTask):
         self, vector: Vector, cohort: Cohort, round: int, data: CurrentData
     ) -> npt.NDArray[np.float64]:
         """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""
-        depth = self._count_frozen(round, data)
-        return compute_embeddings(self.model, vector, cohort, self.features, depth)
-
-    def _count_frozen(self, round: int, data: CurrentData) -> int:
-        phases = self.training_plan(round, data).phases
-        return count_frozen_groups(
-            self.layout, (name for phase in phases for name in phase.trained)
-        )
-
-    def make_student(
-        self, vector: Vector, round: int, data: CurrentData, peer_model: Model
-    ) -> Student:
-        """Return the input of a knowledge policy: this twin's model in `round`, and its data.
-
-        Args:
-            peer_model: second network, for another model
-        """
-        return Student(
-            self.model,
-            peer_model,
-            vector,
-            self.cohort("train", data),
-            self.recipe.at_round(round),
-            (self.seed, self.name, round),
-            self.features,
-        )
+        return compute_embeddings(self.cache, vector, cohort, self.count_frozen(round, data))

@@ -5,18 +5,18 @@ A process builds it once, and loads the parameters of its twins in turn.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import cast
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from p2pftl.learning.config import Backbone, ModelSpec
+from p2pftl.learning.networks.backbones import draw_initial_values
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.structure import Structure
 from p2pftl.learning.networks.weights import load_pretrained_weights
 from p2pftl.params import ParameterLayout, TensorKind, Vector
-from p2pftl.rng import make_generator
 from p2pftl.tasks.detection.cascade import Detections
 from p2pftl.tasks.detection.config import DetectorSpec
 from p2pftl.tasks.detection.geometry import GroundTruth
@@ -27,23 +27,12 @@ BODY_PREFIX = "body.layers."  # in front of torchvision's own names
 _CLASSIFIER_STD, _BOX_DELTA_STD = 0.01, 0.001
 
 
-class Detector:
-    """A detector whose parameters and gradients are views of flat tensors.
+class Detector(FlatModule):
+    """A detector, on the CPU: on a GPU the gradient of RoIAlign is not reproducible.
 
-    It runs on the CPU: on a GPU the gradient of RoIAlign is not reproducible.
-
-    Attributes:
-        layout: layout of the vector; its layer groups are the parts of the backbone, the feature
-            pyramid, the region proposals and, as the head, the cascade
-        flat: all parameters, [layout.size] float32
-        grad: their gradients, [layout.size] float32
-        parameters: the parameters that can be trained, by name
-        statistics: empty, because norm statistics never change
-        device: the CPU
+    Its layer groups are the parts of the backbone, the feature pyramid, the region proposals and,
+    as the head, the cascade. Its norm statistics never change.
     """
-
-    statistics: frozenset[str] = frozenset()
-    device = torch.device("cpu")
 
     def __init__(
         self, spec: DetectorSpec, classes: int, seed: int, start: Vector | None = None
@@ -59,15 +48,10 @@ class Detector:
         """
         self.spec, self.classes = spec, classes
         self.network = build_detector_network(spec, classes)
-        self.layout = get_detector_layout(self.network)
-        self._numbers = np.zeros(self.layout.size, np.float32)
-        self.flat = torch.from_numpy(self._numbers)
-        self.grad = torch.zeros_like(self.flat)
-        self.parameters = self._bind()
+        super().__init__(self.network, Structure(get_detector_layout(self.network)))
         if start is None:
             start = self.layout.flatten(_init_tensors(self.layout, spec, seed))
         self.load(start)
-        self.set_trainable(())
 
     def losses(self, images: Tensor, truth: Sequence[GroundTruth]) -> dict[str, Tensor]:
         """Return the losses by name; uses torch's random state.
@@ -82,37 +66,6 @@ class Detector:
     def detect(self, images: Tensor) -> list[Detections]:
         """Return the detections in grey images [B, 1, n, n] in [0, 1]."""
         return self.network.detect(images)
-
-    def load(self, vector: Vector) -> None:
-        """Set all parameters."""
-        np.copyto(self._numbers, vector)
-
-    def to_vector(self) -> Vector:
-        """Return a copy of all parameters."""
-        return self._numbers.copy()
-
-    def set_trainable(self, trained: Iterable[str]) -> None:
-        """Make exactly the parameters `trained` trainable."""
-        chosen = frozenset(trained)
-        for name, parameter in self.parameters.items():
-            parameter.requires_grad_(name in chosen)
-
-    def _bind(self) -> dict[str, nn.Parameter]:
-        parameters: dict[str, nn.Parameter] = {}
-        trainable = {name for name, _ in self.network.named_parameters()}
-        for name, shape, (start, stop) in zip(
-            self.layout.names, self.layout.shapes, self.layout.spans, strict=True
-        ):
-            path, _, attribute = name.rpartition(".")
-            module = self.network.get_submodule(path)
-            values = self.flat[start:stop].view(shape)
-            if name in trainable:
-                parameters[name] = nn.Parameter(values)
-                parameters[name].grad = self.grad[start:stop].view(shape)
-                setattr(module, attribute, parameters[name])
-            else:
-                setattr(module, attribute, values)
-        return parameters
 
 
 def init_detector_vector(spec: DetectorSpec, classes: int, seed: int) -> Vector:
@@ -167,7 +120,9 @@ def _get_entry_group(network: DetectorNetwork, name: str) -> int:
 
 def _init_tensors(layout: ParameterLayout, spec: DetectorSpec, seed: int) -> dict[str, Vector]:
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
-    tensors = {name: _init_values(name, shape, seed) for name, shape in shapes.items()}
+    tensors = {
+        name: draw_initial_values(name, shape, seed, _choose_std) for name, shape in shapes.items()
+    }
     if spec.weights is not None:
         body = {
             name.removeprefix(BODY_PREFIX): shape
@@ -191,15 +146,7 @@ def _list_classifier_entries(spec: DetectorSpec) -> frozenset[str]:
     return frozenset(f"{path}.{kind}" for path in unused for kind in ("weight", "bias"))
 
 
-def _init_values(name: str, shape: tuple[int, ...], seed: int) -> Vector:
-    if len(shape) == 1:
-        value = 1.0 if name.endswith((".weight", ".running_var")) else 0.0
-        return np.full(shape, value, np.float32)
-    std = math.sqrt(2 / math.prod(shape[1:]))
+def _choose_std(name: str, he_std: float) -> float:
     if name.startswith("proposals.") or name.endswith(".kind.weight"):
-        std = _CLASSIFIER_STD
-    elif name.endswith(".delta.weight"):
-        std = _BOX_DELTA_STD
-    generator = make_generator(seed, "init", name)
-    values: Vector = generator.standard_normal(math.prod(shape), np.float32) * np.float32(std)
-    return values.reshape(shape)
+        return _CLASSIFIER_STD
+    return _BOX_DELTA_STD if name.endswith(".delta.weight") else he_std

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate
 
-from p2pftl.learning.networks.backbones import IMAGENET_MEAN, IMAGENET_STD
+from p2pftl.learning.networks.inputs import IMAGENET_MEAN, IMAGENET_STD
 from p2pftl.tasks.detection.cascade import Cascade, Detections
 from p2pftl.tasks.detection.config import DetectorBackbone, DetectorSpec
 from p2pftl.tasks.detection.geometry import GroundTruth

@@ -5,27 +5,24 @@ The parameters of the encoder come first, followed by those of a head or a decod
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Compute
-from p2pftl.learning.networks.backbones import GroupedNetwork
-from p2pftl.learning.networks.models import CPU_FP32, Model, find_leaf_modules
+from p2pftl.learning.networks.backbones import HEAD_STD, draw_initial_values, initialise_network
+from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
+from p2pftl.learning.networks.inputs import GREY_MEAN, GREY_STD
 from p2pftl.learning.networks.precision import resolve_compute
+from p2pftl.learning.networks.structure import GroupedNetwork, read_structure
 from p2pftl.learning.networks.weights import load_pretrained_weights
-from p2pftl.params import ParameterLayout, TensorKind, Vector
-from p2pftl.rng import make_generator
+from p2pftl.params import ParameterLayout, Vector
 from p2pftl.tasks.encoder.config import EncoderSpec
 from p2pftl.tasks.encoder.network import (
-    GREY_MEAN,
-    GREY_STD,
     Decoder,
     MeanMaxPool,
     build_encoder_with_decoder,
@@ -34,7 +31,6 @@ from p2pftl.tasks.encoder.network import (
 
 HEAD_ENTRIES = ("head.weight", "head.bias")
 DECODER_ENTRIES = ("decoder.token", "decoder.cells.weight", "decoder.cells.bias")
-_HEAD_STD = 0.01  # standard deviation of the initial weights of a head
 
 
 @dataclass(frozen=True)
@@ -45,8 +41,8 @@ class _EncoderWeights:
     backbone: str = "universal encoder"
 
 
-class UniversalModel(Model):
-    """An encoder with a head or a decoder, and with everything that a `Model` has.
+class UniversalModel(FlatModule):
+    """An encoder with a head or a decoder.
 
     Attributes:
         classes: outputs of the head; 0 for a decoder of masked images
@@ -72,39 +68,23 @@ class UniversalModel(Model):
         Raises:
             ScenarioError: E127, if the weights do not fit; E138, if there is no GPU
         """
-        # Model.__init__ is not called, because it builds only torchvision's networks
-        self.compute = resolve_compute(compute, "compact")
-        self.device = torch.device(self.compute.device)
         self.classes = self.outputs = classes
         network = _build_encoder_network(spec, classes)
-        self.module = network.module
-        self._parts = network.group_modules()
-        self.layout = _build_encoder_layout(network)
-        self.statistics = frozenset()
-        self.encoder_length = encoder_size(self.layout)
-        numbers = torch.zeros(self.layout.size)
-        self._numbers: Vector = numbers.numpy()
-        self.flat = numbers.to(self.device)
-        self.grad = torch.zeros_like(self.flat)
-        self._mean = torch.tensor(network.mean, device=self.device)
-        self._std = torch.tensor(network.std, device=self.device)
-        self.parameters = self._bind()
-        self._entries = tuple(find_leaf_modules(network, self.layout))
-        vector = init_encoder_vector(self.layout, seed)
+        initialise_network(network, seed, _choose_std)
+        structure = read_structure(network, (nn.GroupNorm,))
         if weights:
-            tensors = self.layout.unflatten(vector) | read_encoder_weights(weights, self.layout)
-            vector = self.layout.flatten(tensors)
-        self.load(vector)
-        self.freeze()
+            network.load_state_dict(read_encoder_weights(weights, structure.layout), strict=False)
+        super().__init__(network, structure, resolve_compute(compute, "compact"))
+        self.encoder_length = encoder_size(self.layout)
 
-    def forward_from(self, features: Tensor, depth: int) -> Tensor:
+    def forward_from(self, values: Tensor, depth: int) -> Tensor:
         """Return the logits [B, outputs] of a head, or the images [B, 1, H, W] of a decoder.
 
         Args:
-            features: output of layer groups 0..depth-1
+            values: output of layer groups 0..depth-1
             depth: first layer group to compute
         """
-        result = super().forward_from(features, depth)
+        result: Tensor = super().forward_from(values, depth)
         return result[:, : self.outputs] if self.classes else result
 
     @contextmanager
@@ -140,10 +120,10 @@ class UniversalModel(Model):
         assert isinstance(decoder, Decoder)
         token = decoder.token * GREY_STD + GREY_MEAN  # the token is a normalised value
         masked = images.to(self.device) * (1 - mask) + token * mask
-        return super().forward_from(self.features(masked), self.layout.depth - 1)
+        return self.forward_from(self.features(masked), self.layout.depth - 1)
 
 
-def read_encoder_weights(weights: str, layout: ParameterLayout) -> dict[str, Vector]:
+def read_encoder_weights(weights: str, layout: ParameterLayout) -> dict[str, Tensor]:
     """Return the tensors of the encoder in a file, and of the decoder if file and layout have one.
 
     Args:
@@ -161,24 +141,26 @@ def read_encoder_weights(weights: str, layout: ParameterLayout) -> dict[str, Vec
 
     missing_decoder = {name for name in DECODER_ENTRIES if name not in shapes}
     try:
-        tensors = read(frozenset((*HEAD_ENTRIES, *missing_decoder)))
+        return read(frozenset((*HEAD_ENTRIES, *missing_decoder)))
     except ScenarioError:
         if not shapes.keys() & set(DECODER_ENTRIES):
             raise
-        tensors = read(frozenset((*HEAD_ENTRIES, *DECODER_ENTRIES)))
-    return {name: tensor.numpy() for name, tensor in tensors.items()}
+        return read(frozenset((*HEAD_ENTRIES, *DECODER_ENTRIES)))
 
 
 def init_encoder_vector(layout: ParameterLayout, seed: int) -> Vector:
     """Return random initial parameters; each tensor depends only on `seed` and its name."""
     return layout.flatten(
-        {name: _init_encoder_values(name, shape, seed) for name, shape in _iterate_shapes(layout)}
+        {
+            name: draw_initial_values(name, shape, seed, _choose_std)
+            for name, shape in _iterate_shapes(layout)
+        }
     )
 
 
 def get_encoder_layout(spec: EncoderSpec, classes: int) -> ParameterLayout:
     """Return the layout of the encoder with a head for `classes` classes; 0: with a decoder."""
-    return _build_encoder_layout(_build_encoder_network(spec, classes))
+    return read_structure(_build_encoder_network(spec, classes), (nn.GroupNorm,)).layout
 
 
 def encoder_size(layout: ParameterLayout) -> int:
@@ -195,40 +177,12 @@ def _build_encoder_network(spec: EncoderSpec, classes: int) -> GroupedNetwork:
     return build_encoder_with_head(spec, classes) if classes else build_encoder_with_decoder(spec)
 
 
-def _build_encoder_layout(network: GroupedNetwork) -> ParameterLayout:
-    norms = {
-        path for path, module in network.module.named_modules() if isinstance(module, nn.GroupNorm)
-    }
-    tensors = network.module.state_dict()
-    kinds: list[TensorKind] = [
-        "norm" if name.rpartition(".")[0] in norms else "weight" for name in tensors
-    ]
-    return ParameterLayout(
-        names=tuple(tensors),
-        shapes=tuple(tuple(tensor.shape) for tensor in tensors.values()),
-        kinds=tuple(kinds),
-        groups=tuple(network.group_of(name) for name in tensors),
-        channels_last=True,
-    )
-
-
 def _iterate_shapes(layout: ParameterLayout) -> Iterator[tuple[str, tuple[int, ...]]]:
     yield from zip(layout.names, layout.shapes, strict=True)
 
 
-def _init_encoder_values(name: str, shape: tuple[int, ...], seed: int) -> Vector:
-    """Return random initial values of a tensor, after He et al. 2015.
-
-    A head gets N(0, 0.01^2). The standard deviation is halved in the decoder and in layers whose
-    output is added to their input.
-    """
-    if len(shape) == 1:
-        return np.full(shape, 1.0 if name.endswith(".weight") else 0.0, np.float32)
+def _choose_std(name: str, he_std: float) -> float:
+    """Halve the weights of the decoder, and of layers whose output is added to their input."""
     if name.startswith("head."):
-        std = _HEAD_STD
-    else:
-        halved = name.endswith(".conv.weight") or name.startswith("decoder.")
-        std = math.sqrt(2 / math.prod(shape[1:])) * (0.5 if halved else 1)
-    generator = make_generator(seed, "init", name)
-    values: Vector = generator.standard_normal(math.prod(shape), np.float32) * np.float32(std)
-    return values.reshape(shape)
+        return HEAD_STD
+    return he_std * (0.5 if name.endswith(".conv.weight") or name.startswith("decoder.") else 1)

@@ -5,15 +5,15 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from p2pftl.learning.networks.backbones import GroupedNetwork
+from p2pftl.learning.networks.backbones import StagedNetwork
+from p2pftl.learning.networks.inputs import GREY_MEAN, GREY_STD
 from p2pftl.tasks.encoder.config import ENCODER_STRIDE, EncoderSpec
 
 BODY_GROUPS = (("stem",), ("block1",), ("block2",), ("block3",))
-GREY_MEAN, GREY_STD = 0.5, 0.35  # for normalising grey images in [0, 1]
 NORM_GROUPS = 8
 
 
-def build_encoder_with_decoder(spec: EncoderSpec) -> GroupedNetwork:
+def build_encoder_with_decoder(spec: EncoderSpec) -> StagedNetwork:
     """Return the encoder with SimMIM's linear decoder as its last layer group.
 
     Its output are images, [B, 1, H, W].
@@ -21,10 +21,10 @@ def build_encoder_with_decoder(spec: EncoderSpec) -> GroupedNetwork:
     with torch.device("meta"):
         module = _build_encoder(spec)
         module.add_module("decoder", Decoder(4 * spec.width))
-    return GroupedNetwork(module, (*BODY_GROUPS, ("decoder",)), mean=(GREY_MEAN,), std=(GREY_STD,))
+    return StagedNetwork(module, (*BODY_GROUPS, ("decoder",)), grey=True)
 
 
-def build_encoder_with_head(spec: EncoderSpec, classes: int) -> GroupedNetwork:
+def build_encoder_with_head(spec: EncoderSpec, classes: int) -> StagedNetwork:
     """Return the encoder with a linear head as its last layer group.
 
     The head classifies the mean and the maximum of the features.
@@ -33,11 +33,10 @@ def build_encoder_with_head(spec: EncoderSpec, classes: int) -> GroupedNetwork:
         module = _build_encoder(spec)
         module.add_module("pool", MeanMaxPool())
         module.add_module("head", nn.Linear(8 * spec.width, classes))
-    return GroupedNetwork(
+    return StagedNetwork(
         module,
         (*BODY_GROUPS[:-1], (*BODY_GROUPS[-1], "pool"), ("head",)),
-        mean=(GREY_MEAN,),
-        std=(GREY_STD,),
+        grey=True,
     )
 
 

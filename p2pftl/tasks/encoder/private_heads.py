@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
@@ -22,11 +22,12 @@ from p2pftl.learning.interfaces import (
 from p2pftl.learning.transfer import Full
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
+from p2pftl.tasks.classification.policy import Classification
 from p2pftl.tasks.classification.task import ClassificationTask
 from p2pftl.tasks.encoder.config import FINE_TUNING_STARTS, LABEL_SHARES
 from p2pftl.tasks.encoder.linear_probe import EncoderProbe
 from p2pftl.tasks.encoder.model import UniversalModel, init_encoder_vector, replace_encoder
-from p2pftl.tasks.interfaces import join_names
+from p2pftl.tasks.interfaces import NetworkPolicy, join_names
 
 
 @dataclass(frozen=True)
@@ -42,12 +43,11 @@ class PrivateHeadTask(ClassificationTask):
         receive_only: whether the twin only receives updates; then it does not train, and its head
             is not scored
         tune: optimizer steps of the fine-tuning that the encoder is scored with at the end; 0: none
-        last_round: round after which this is done
     """
 
     receive_only: bool = False
     tune: int = 0
-    last_round: int = 0
+    policy: NetworkPolicy = field(default=Classification(), kw_only=True)
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         workload = super().workload(round, data)
@@ -121,7 +121,15 @@ class PrivateHeadTask(ClassificationTask):
             labelled = replace(train, pixels=train.pixels[rows], labels=train.labels[rows])
             cohorts = {"train": labelled, "test": self.cohorts["test"]}
             task = ClassificationTask(
-                self.name, self.model, random, cohorts, recipe, Full(), self.seed, self.classes
+                self.name,
+                self.model,
+                random,
+                cohorts,
+                recipe,
+                Full(),
+                self.seed,
+                self.classes,
+                policy=self.policy,
             )
             for name, source in zip(FINE_TUNING_STARTS, (vector, self.start, random), strict=True):
                 start = replace_encoder(random, source[: self._universal.encoder_length])

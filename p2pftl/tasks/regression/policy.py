@@ -16,8 +16,6 @@ from annotated_types import Gt
 from p2pftl import codes
 from p2pftl.data.cohort import Catalogue, Cohort
 from p2pftl.errors import DataError
-from p2pftl.learning.config import Recipe
-from p2pftl.learning.interfaces import Batch
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.tasks.interfaces import RowIndices, TwinSetup
 from p2pftl.tasks.target_task import TargetTask
@@ -84,14 +82,11 @@ class Regression(TargetTask):
         chosen = replace(self, **self.describe_outputs(setup.target_scale))
         return super(Regression, chosen).build_task(setup)
 
-    def make_batch(
-        self, cohort: Cohort, rows: RowIndices, recipe: Recipe, generator: np.random.Generator
-    ) -> Batch:
-        """Return augmented images, and their values as the network learns them."""
+    def get_targets(self, cohort: Cohort, rows: RowIndices) -> Tensor:
+        """Return the values of some images as the network learns them."""
         assert self.mean is not None
         assert self.deviation is not None
-        batch = super().make_batch(cohort, rows, recipe, generator)
-        return replace(batch, targets=(batch.targets - self.mean) / self.deviation)
+        return (super().get_targets(cohort, rows) - self.mean) / self.deviation
 
     def compute_loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mean error of the images whose value is known."""

@@ -10,22 +10,23 @@ import numpy as np
 import pytest
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.distillation.dp_sgd import DPSGDPeerModel
-from p2pftl.learning.distillation.interfaces import Student
 from p2pftl.learning.distillation.losses import PeerModel, train_with_distillation
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.privacy.accounting import compute_epsilon, compute_renyi_divergence
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import FixBN
 from p2pftl.params import Vector
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.strategies.knowledge.policies import Proxy
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_student
 from tests.scenario.conftest import text
 
 prepare_torch()
-MODEL, NETWORK = Model(ModelSpec(), 2, 1), Model(ModelSpec(), 2, 2)
+MODEL, NETWORK = build_model(ModelSpec(), 2, 1), build_model(ModelSpec(), 2, 2)
 START, FIRST = MODEL.to_vector(), NETWORK.to_vector()
 COHORT = blobs(24)
 RECIPE = Recipe(lr=0.05, momentum=0.0, batch=24)
@@ -81,14 +82,14 @@ def test_fractional_orders_are_what_little_noise_needs() -> None:
 
 def learnt(noise: float, clip: float, recipe: Recipe = RECIPE, seed: int = 1) -> Vector:
     """What a proxy becomes in local training with fixed statistics."""
-    pupil = Student(MODEL, NETWORK, START, COHORT, recipe, (seed, "ct-01", 0))
+    pupil = build_student(MODEL, NETWORK, START, COHORT, recipe, (seed, "ct-01", 0))
     mate = DPSGDPeerModel(pupil, FIRST, 0.5, noise, clip)
     train_with_distillation(pupil, mate, FixBN().plan(0, MODEL.layout), FixBN())
     return mate.peer_vector
 
 
 def test_without_noise_and_with_a_long_clip_a_step_on_all_images_is_the_plain_one() -> None:
-    pupil = Student(MODEL, NETWORK, START, COHORT, RECIPE, (1, "ct-01", 0))
+    pupil = build_student(MODEL, NETWORK, START, COHORT, RECIPE, (1, "ct-01", 0))
     plain = PeerModel(pupil, FIRST, (0.5, 0.5), keep_peer=False, ce_weights=(0.5, 0.5))
     train_with_distillation(pupil, plain, FixBN().plan(0, MODEL.layout), FixBN())
     moved = np.abs(plain.peer_vector - FIRST).max()

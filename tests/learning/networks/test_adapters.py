@@ -13,11 +13,11 @@ import torch
 from safetensors.torch import save_file
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Backbone, Compute, FeatureCache, Precision, Recipe
+from p2pftl.learning.config import Backbone, Compute, FeatureCache, ModelSpec, Precision, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
-from p2pftl.learning.metrics import score_model
-from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
-from p2pftl.learning.training import fit_model
+from p2pftl.learning.networks.build import build_model, get_model_layout
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult, count_frozen_groups
 from p2pftl.learning.transfer import (
     Adapters,
@@ -30,6 +30,7 @@ from p2pftl.learning.transfer import (
 from p2pftl.params import ParameterLayout, Vector, count_elements
 from p2pftl.scenario.load import load_scenario
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import fit_model, score_model
 from tests.scenario.conftest import text
 
 prepare_torch()
@@ -56,7 +57,7 @@ def trained_alike(layout: ParameterLayout) -> Vector:
 
 
 def fitted(
-    model: Model, start: Vector, policy: Transfer, features: CachedFeatures | None = None
+    model: FlatModule, start: Vector, policy: Transfer, features: CachedFeatures | None = None
 ) -> TrainingResult:
     lesson = policy.plan(0, model.layout)
     return fit_model(
@@ -79,7 +80,9 @@ def test_fresh_adapters_change_no_bit_of_what_a_network_computes(
     backbone: Backbone, precision: Precision
 ) -> None:
     compute = Compute(precision, "cpu")
-    plain, grown = (Model(ModelSpec(backbone, adapters=width), 2, 5, compute) for width in (0, 8))
+    plain, grown = (
+        build_model(ModelSpec(backbone, adapters=width), 2, 5, compute) for width in (0, 8)
+    )
     images = torch.from_numpy(blobs(3).images())
     for values in (plain.to_vector(), trained_alike(plain.layout)):
         tensors = grown.layout.unflatten(grown.to_vector()) | plain.layout.unflatten(values)
@@ -124,9 +127,9 @@ def test_adapters_are_new_entries_in_front_of_every_group_between_the_first_and_
 def test_the_first_values_of_everything_else_are_those_without_adapters(backbone: Backbone) -> None:
     grown = ModelSpec(backbone, adapters=8)
     layout = get_model_layout(grown, 2)
-    after, other = (layout.unflatten(Model(grown, 2, seed).to_vector()) for seed in (5, 6))
+    after, other = (layout.unflatten(build_model(grown, 2, seed).to_vector()) for seed in (5, 6))
     before = get_model_layout(ModelSpec(backbone), 2).unflatten(
-        Model(ModelSpec(backbone), 2, 5).to_vector()
+        build_model(ModelSpec(backbone), 2, 5).to_vector()
     )
     assert all(np.array_equal(after[name], values) for name, values in before.items())
     for name in after.keys() - before.keys():
@@ -140,7 +143,7 @@ def test_the_first_values_of_everything_else_are_those_without_adapters(backbone
 def test_local_training_changes_adapters_and_head_and_nothing_else_and_uses_what_was_kept(
     backbone: Backbone,
 ) -> None:
-    model = Model(ModelSpec(backbone, adapters=4), 2, 1)
+    model = build_model(ModelSpec(backbone, adapters=4), 2, 1)
     # with statistics that fit, or features fade on their way up
     start = fitted(model, model.to_vector(), Full()).vector
     layout, policy = model.layout, Adapters()
@@ -162,7 +165,7 @@ def test_local_training_changes_adapters_and_head_and_nothing_else_and_uses_what
             fitted(model, start, policy, features=kept).vector.tobytes() == after.vector.tobytes()
         )
     assert fitted(model, start, policy).vector.tobytes() == after.vector.tobytes()
-    assert kept.stats.hits > 0
+    assert kept.stats.computed == len(COHORT)
 
 
 # Bytes at float32 with two classes: all of the network without adapters, and what the policy shares
@@ -194,7 +197,7 @@ def test_what_is_shared_is_a_small_part_of_the_network(backbone: Backbone) -> No
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_over_a_frozen_random_network_adapters_learn_what_a_head_alone_cannot(seed: int) -> None:
-    model = Model(ModelSpec(adapters=8), 2, seed)
+    model = build_model(ModelSpec(adapters=8), 2, seed)
     start, train, test = model.to_vector(), blobs(64), blobs(200, seed=1)
     recipe = Recipe(optimizer="adam", lr=0.005, epochs=12)
     found = {}
@@ -225,8 +228,8 @@ def test_weights_from_a_file_fill_the_backbone_and_leave_the_adapters_fresh(tmp_
         {name: torch.from_numpy(value) for name, value in source.unflatten(values).items()}, path
     )
     grown = get_model_layout(ModelSpec(adapters=8), 2)
-    found = grown.unflatten(Model(ModelSpec(weights=path, adapters=8), 2, 4).to_vector())
-    fresh = grown.unflatten(Model(ModelSpec(adapters=8), 2, 4).to_vector())
+    found = grown.unflatten(build_model(ModelSpec(weights=path, adapters=8), 2, 4).to_vector())
+    fresh = grown.unflatten(build_model(ModelSpec(adapters=8), 2, 4).to_vector())
     new = {*find_adapters(grown), *grown.names_in_groups(grown.depth - 1)}
     expected = {
         name: fresh[name] if name in new else source.unflatten(values)[name] for name in grown.names
@@ -242,7 +245,7 @@ def test_weights_from_a_file_fill_the_backbone_and_leave_the_adapters_fresh(tmp_
     )
     with pytest.raises(ScenarioError, match=r"extra adapter1\.down\.weight"):
         # a body that was trained together with adapters is not the body alone
-        Model(ModelSpec(weights=with_adapters), 2, 4).to_vector()
+        build_model(ModelSpec(weights=with_adapters), 2, 4).to_vector()
 
 
 def test_without_adapters_there_is_nothing_to_train() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import OrderedDict
 from pathlib import Path
 
 import numpy as np
@@ -12,20 +13,15 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, Recipe
+from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
-from p2pftl.learning.metrics import score_model
 from p2pftl.learning.networks.backbones import BACKBONES
-from p2pftl.learning.networks.custom_model import (
-    CustomModel,
-    build_model,
-    check_embeddings,
-    find_layout,
-)
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
-from p2pftl.learning.training import fit_model
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import FedRep, Full, Head, Transfer
+from p2pftl.tasks.model_info import check_embeddings
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import fit_model, score_model
 
 prepare_torch()
 SIZE = 32
@@ -34,7 +30,8 @@ COHORT = blobs(20)
 
 def compact(classes: int) -> nn.Module:
     """The built-in network, built as users build theirs."""
-    return BACKBONES["compact"](classes).module
+    _, *layers = BACKBONES["compact"](classes).named_children()
+    return nn.Sequential(OrderedDict(layers))
 
 
 def wrong(classes: int) -> nn.Module:
@@ -92,7 +89,7 @@ def refusal(chosen: CustomModelSpec) -> str:
 
 @pytest.mark.parametrize("policy", [Full(), Head(), FedRep()], ids=lambda policy: type(policy))
 def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
-    built_in, custom = Model(ModelSpec(), 2, 1), build_model(spec("compact"), 2, 1)
+    built_in, custom = build_model(ModelSpec(), 2, 1), build_model(spec("compact"), 2, 1)
     start = built_in.layout.unflatten(built_in.to_vector())
     results, scores = [], []
     for model in (built_in, custom):
@@ -139,8 +136,8 @@ def test_a_network_that_computes_after_its_last_layer_is_run_as_a_whole() -> Non
     model = build_model(spec("Tied"), 2, 1)
     assert model.nearest_cut(model.layout.depth - 1) == 0
     with pytest.raises(ScenarioError, match="linear layer"):
-        check_embeddings(spec("Tied"), 2)
-    check_embeddings(spec("compact"), 2)
+        check_embeddings(build_model(spec("Tied"), 2, 1), spec("Tied"))
+    check_embeddings(build_model(spec("compact"), 2, 1), spec("compact"))
 
 
 def test_the_head_computes_in_32_bits() -> None:
@@ -181,7 +178,7 @@ def test_a_grey_image_is_repeated_to_the_channels_of_the_network() -> None:
 
 def test_outputs_that_exist_only_in_training_are_left_out() -> None:
     name, arguments = "torchvision.models:googlenet", '{"init_weights": false}'
-    model = CustomModel(CustomModelSpec(backbone=name, arguments=arguments, image_size=SIZE), 2, 0)
+    model = build_model(CustomModelSpec(backbone=name, arguments=arguments, image_size=SIZE), 2, 0)
     model.set_trainable(model.layout.names)
     assert isinstance(model.module(torch.rand(2, 3, SIZE, SIZE)), tuple)
     assert model(torch.rand(2, 1, SIZE, SIZE)).shape == (2, 2)
@@ -206,8 +203,3 @@ def test_a_scenario_alone_cannot_run_any_function(name: str, key: str, tmp_path:
     arguments = json.dumps({key: str(tmp_path / "pickled"), "model": "a"})
     assert "E140" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
     assert "returns one" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
-
-
-def test_the_layout_is_that_of_the_model() -> None:
-    assert find_layout(spec("compact"), 3) == build_model(spec("compact"), 3, 5).layout
-    assert find_layout(ModelSpec(), 3) == Model(ModelSpec(), 3, 5).layout

@@ -10,12 +10,12 @@ from torch import Tensor, nn
 
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec
-from p2pftl.learning.networks.custom_model import build_task_network
 from p2pftl.learning.networks.deep_supervision import (
     SeveralOutputs,
     choose_outputs,
     compute_mean_loss,
 )
+from tests.learning.classifiers import build_task_network
 
 ANSWER = torch.zeros(2, 3, 8, 8)
 
@@ -47,14 +47,14 @@ def test_all_outputs_are_trained_and_the_largest_answers(form: str) -> None:
     network = build_task_network(spec, torch.rand(2, 1, 8, 8), ANSWER)
     images = torch.rand(4, 1, 8, 8)
     network.set_trainable(network.layout.names)
-    outputs = network.module(images)
+    outputs = network(images)
     assert [part.shape for part in outputs] == [(4, 3, 8, 8)] * 2
     compute_mean_loss(
         lambda output, target: (output - target).square().mean(), outputs, 1
     ).backward()  # type: ignore[no-untyped-call]
     assert all(bool(part.grad.abs().sum() > 0) for part in network.parameters.values())  # type: ignore[union-attr]
     network.freeze()
-    assert torch.equal(network.module(images), outputs[0])
+    assert torch.equal(network(images), outputs[0])
 
 
 def test_each_output_weighs_half_as_much_as_the_one_before() -> None:

@@ -11,7 +11,9 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrizations
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.networks.flat_module import FlatModule, iterate_tensors
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.structure import iterate_tensors
+from tests.learning.classifiers import flatten_module
 
 STEPS, LR = 3, 0.05
 
@@ -108,7 +110,7 @@ def test_two_twins_in_one_network_train_as_in_a_network_each(name: str) -> None:
     with torch.no_grad():
         module(example)  # for lazy layers
     plain = [copy.deepcopy(module) for _ in range(2)]
-    network = FlatModule(module, [example])
+    network = flatten_module(module, example)
     assert network.layout.channels_last == (name != "view")
     start = network.to_vector()
     vectors = [start, start.copy()]
@@ -145,7 +147,7 @@ def test_layer_groups_follow_the_order_of_use() -> None:
         module.add_module(f"norm{number}", nn.BatchNorm2d(2))
     module.add_module("pool", nn.Flatten())
     module.add_module("head", nn.Linear(8, 3))
-    layout = FlatModule(module, [torch.zeros(2, 1, 2, 2)]).layout
+    layout = flatten_module(module, torch.zeros(2, 1, 2, 2)).layout
     groups = dict(zip(layout.names, layout.groups, strict=True))
     assert layout.depth == 6
     assert list(groups.values()) == sorted(groups.values())
@@ -157,14 +159,14 @@ def test_layer_groups_follow_the_order_of_use() -> None:
 
 def test_layers_that_crash_with_channels_last_images_do_without() -> None:
     shortcut = nn.Conv2d(3, 8, 1, stride=2)
-    assert not FlatModule(shortcut, [torch.zeros(2, 3, 64, 64)]).layout.channels_last
-    assert FlatModule(nn.Conv2d(3, 8, 3, 2), [torch.zeros(2, 3, 64, 64)]).layout.channels_last
+    assert not flatten_module(shortcut, torch.zeros(2, 3, 64, 64)).layout.channels_last
+    assert flatten_module(nn.Conv2d(3, 8, 3, 2), torch.zeros(2, 3, 64, 64)).layout.channels_last
 
 
 def test_layer_groups_can_be_chosen() -> None:
     def build(*layers: str) -> FlatModule:
         module = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 2))
-        return FlatModule(module, [torch.zeros(2, 4)], layers)
+        return flatten_module(module, torch.zeros(2, 4), layers)
 
     assert build("0", "1").layout.groups == (0, 0, 1, 1, 1, 1)
     with pytest.raises(ScenarioError, match="no module 7"):
@@ -181,7 +183,7 @@ def test_only_what_is_trained_runs_in_training_mode() -> None:
         nn.Dropout(),
         nn.Linear(8, 2),
     )
-    network = FlatModule(module, [torch.zeros(2, 1, 2, 2)], ["0", "2"])
+    network = flatten_module(module, torch.zeros(2, 1, 2, 2), ["0", "2"])
     network.set_trainable(network.layout.names_in_groups(1))
     modes = {path: part.training for path, part in module.named_modules() if path}
     assert modes == {"0": False, "0.0": False, "0.1": False, "0.2": False, "1": False} | {
@@ -193,7 +195,7 @@ def test_only_what_is_trained_runs_in_training_mode() -> None:
 
 
 def test_constants_are_not_part_of_the_vector() -> None:
-    network = FlatModule(Attention(), [torch.zeros(2, 1, 12, 12)])
+    network = flatten_module(Attention(), torch.zeros(2, 1, 12, 12))
     assert "positions" not in network.layout.names
     assert "token" in network.layout.names_in_groups(0, 0)
 
@@ -210,7 +212,7 @@ def test_a_buffer_that_is_replaced_is_refused() -> None:
             return self.layer(values - self.mean)  # type: ignore[no-any-return]
 
     with pytest.raises(ScenarioError, match="buffer mean"):
-        FlatModule(Replacing(), [torch.ones(2, 2)])
+        flatten_module(Replacing(), torch.ones(2, 2))
 
 
 def test_complex_parameters_are_refused() -> None:
@@ -218,4 +220,4 @@ def test_complex_parameters_are_refused() -> None:
     module.weight = nn.Parameter(torch.ones(2, 2, dtype=torch.complex64))
     module.forward = lambda rows: rows @ module.weight.real  # type: ignore[method-assign]
     with pytest.raises(ScenarioError, match=r"weight .*complex"):
-        FlatModule(module, [torch.ones(2, 2)])
+        flatten_module(module, torch.ones(2, 2))

@@ -10,8 +10,9 @@ import torch
 
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec
-from p2pftl.learning.networks.custom_model import build_model, build_task_network
-from p2pftl.learning.networks.flat_module import iterate_tensors
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.structure import iterate_tensors
+from tests.learning.classifiers import build_task_network
 
 PATCHES, ANSWER = torch.rand(2, 1, 16, 32, 32), torch.zeros(2, 3, 16, 32, 32)
 MONAI: dict[str, dict[str, Any]] = {
@@ -51,10 +52,10 @@ def test_networks_of_monai_segment_volumes(network: str) -> None:
         name(f"monai.networks.nets:{network}", **MONAI[network]), PATCHES, ANSWER
     )
     flat.set_trainable(flat.layout.names)
-    sum(part.square().mean() for part in iterate_tensors(flat.module(PATCHES))).backward()  # type: ignore[union-attr]
+    sum(part.square().mean() for part in iterate_tensors(flat(PATCHES))).backward()  # type: ignore[union-attr]
     assert bool(flat.grad.abs().sum() > 0)
     flat.freeze()
-    assert flat.module(PATCHES).shape == ANSWER.shape
+    assert flat(PATCHES).shape == ANSWER.shape
 
 
 def test_patches_that_are_too_small_are_refused_with_the_reason() -> None:

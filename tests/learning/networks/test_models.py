@@ -6,10 +6,14 @@ import sys
 import numpy as np
 import pytest
 import torch
+from torchvision.models import get_model
+from torchvision.transforms.functional import normalize
 
-from p2pftl.learning.config import Backbone, Compute, Precision
-from p2pftl.learning.networks.backbones import build_network
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.config import Backbone, Compute, ModelSpec, Precision
+from p2pftl.learning.networks.backbones import build_backbone
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.torch_setup import prepare_torch
 
 prepare_torch()
 BACKBONES: tuple[Backbone, ...] = (
@@ -29,11 +33,11 @@ def called(spec: ModelSpec) -> str:
 
 
 @pytest.fixture(scope="module", params=SPECS, ids=called)
-def model(request: pytest.FixtureRequest) -> Model:
-    return Model(request.param, classes=3, seed=5)
+def model(request: pytest.FixtureRequest) -> FlatModule:
+    return build_model(request.param, classes=3, seed=5)
 
 
-def test_what_is_loaded_is_taken_and_what_is_taken_is_a_copy(model: Model) -> None:
+def test_what_is_loaded_is_taken_and_what_is_taken_is_a_copy(model: FlatModule) -> None:
     vector = np.random.default_rng(0).standard_normal(model.layout.size).astype(np.float32)
     vector.flags.writeable = False  # as Ray hands it out
     model.load(vector)
@@ -44,7 +48,7 @@ def test_what_is_loaded_is_taken_and_what_is_taken_is_a_copy(model: Model) -> No
 
 
 def test_every_tensor_of_the_network_is_a_view_of_its_span_under_its_own_name_and_shape(
-    model: Model,
+    model: FlatModule,
 ) -> None:
     vector = np.arange(model.layout.size, dtype=np.float32)
     model.load(vector)
@@ -65,7 +69,7 @@ def test_every_tensor_of_the_network_is_a_view_of_its_span_under_its_own_name_an
 
 
 def test_weights_of_convolutions_lie_as_kernels_for_channels_last_images_want_them(
-    model: Model,
+    model: FlatModule,
 ) -> None:
     for name, parameter in model.parameters.items():
         assert parameter.is_contiguous(
@@ -76,7 +80,7 @@ def test_weights_of_convolutions_lie_as_kernels_for_channels_last_images_want_th
 
 
 def test_a_step_on_the_flat_vector_moves_the_network_and_gradients_land_in_the_flat_gradient(
-    model: Model,
+    model: FlatModule,
 ) -> None:
     model.load(np.full(model.layout.size, 0.01, np.float32))
     model.set_trainable(model.layout.names)
@@ -114,7 +118,7 @@ def test_a_step_on_the_flat_vector_moves_the_network_and_gradients_land_in_the_f
     ],
 )
 def test_it_does_not_matter_where_the_network_is_cut(spec: ModelSpec, precision: Precision) -> None:
-    model = Model(spec, 3, 5, Compute(precision, "cpu"))
+    model = build_model(spec, 3, 5, Compute(precision, "cpu"))
     model.flat += 0.01  # or adapters would do nothing
     images = torch.rand(2, 1, 64, 64, generator=torch.Generator().manual_seed(0))
     with torch.no_grad():
@@ -127,23 +131,31 @@ def test_it_does_not_matter_where_the_network_is_cut(spec: ModelSpec, precision:
 
 @pytest.mark.parametrize("spec", PLAIN, ids=called)
 def test_the_network_computes_what_the_same_network_computes_without_us(spec: ModelSpec) -> None:
-    model = Model(spec, 3, 5)
+    model = build_model(spec, 3, 5)
     start = model.to_vector()
-    built = build_network(spec, 3)
-    plain = built.module.to_empty(device="cpu")
+    plain = build_backbone(spec, 3)
     plain.load_state_dict(
         {name: torch.from_numpy(values) for name, values in model.layout.unflatten(start).items()},
         strict=False,
     )
-    mean, std = (torch.tensor(values).view(1, -1, 1, 1) for values in (built.mean, built.std))
     images = torch.rand(4, 1, 64, 64, generator=torch.Generator().manual_seed(1))
     with torch.no_grad():
-        torch.testing.assert_close(
-            model(images), plain.eval()((images - mean) / std), rtol=1e-4, atol=1e-5
-        )
+        torch.testing.assert_close(model(images), plain.eval()(images), rtol=1e-4, atol=1e-5)
 
 
-def test_groups_run_from_the_input_to_the_head_and_the_head_gives_the_logits(model: Model) -> None:
+@pytest.mark.parametrize("backbone", ["squeezenet1_1", "mobilenet_v3_small", "resnet18"])
+def test_a_network_of_torchvision_computes_what_torchvision_does(backbone: Backbone) -> None:
+    model, plain = build_model(ModelSpec(backbone), 3, 5), get_model(backbone, num_classes=3)
+    plain.load_state_dict(model.module.state_dict())
+    images = torch.rand(4, 1, 64, 64, generator=torch.Generator().manual_seed(1))
+    inputs = normalize(images.repeat(1, 3, 1, 1), [0.485, 0.456, 0.406], [0.229, 0.224, 0.225])
+    with torch.no_grad():
+        torch.testing.assert_close(model(images), plain.eval()(inputs), rtol=1e-4, atol=1e-5)
+
+
+def test_groups_run_from_the_input_to_the_head_and_the_head_gives_the_logits(
+    model: FlatModule,
+) -> None:
     groups = model.layout.groups
     assert list(groups) == sorted(groups)
     assert set(groups) == set(range(model.layout.depth))
@@ -155,7 +167,7 @@ def test_groups_run_from_the_input_to_the_head_and_the_head_gives_the_logits(mod
     assert model(torch.rand(2, 1, 32, 32)).shape == (2, 3)
 
 
-def test_statistics_are_those_of_batch_norm_modules(model: Model) -> None:
+def test_statistics_are_those_of_batch_norm_modules(model: FlatModule) -> None:
     for name, kind in zip(model.layout.names, model.layout.kinds, strict=True):
         owner = type(model.module.get_submodule(name.rpartition(".")[0])).__name__
         assert (kind != "weight") == (owner == "BatchNorm2d"), name
@@ -165,17 +177,17 @@ def test_statistics_are_those_of_batch_norm_modules(model: Model) -> None:
 @pytest.mark.parametrize("backbone", BACKBONES)
 def test_everybody_starts_alike_whatever_torch_has_drawn_before(backbone: Backbone) -> None:
     spec = ModelSpec(backbone)
-    first = Model(spec, 2, 1).to_vector()
+    first = build_model(spec, 2, 1).to_vector()
     torch.rand(3)
     state = torch.random.get_rng_state()
-    assert np.array_equal(Model(spec, 2, 1).to_vector(), first)
+    assert np.array_equal(build_model(spec, 2, 1).to_vector(), first)
     assert torch.equal(torch.random.get_rng_state(), state)
-    assert not np.array_equal(Model(spec, 2, 2).to_vector(), first)
+    assert not np.array_equal(build_model(spec, 2, 2).to_vector(), first)
     assert np.isfinite(first).all()
 
 
 def test_the_body_starts_alike_whatever_the_number_of_classes() -> None:
-    two, five = Model(ModelSpec(), 2, 1), Model(ModelSpec(), 5, 1)
+    two, five = build_model(ModelSpec(), 2, 1), build_model(ModelSpec(), 5, 1)
     ranges = two.layout.ranges(two.layout.names_in_groups(0, two.layout.depth - 2))
     assert [np.array_equal(two.to_vector()[a:b], five.to_vector()[a:b]) for a, b in ranges] == [
         True
@@ -183,11 +195,11 @@ def test_the_body_starts_alike_whatever_the_number_of_classes() -> None:
 
 
 def test_the_compact_backbone_is_compact() -> None:
-    assert 80_000 < Model(ModelSpec(), 2, 0).layout.size < 120_000
+    assert 80_000 < build_model(ModelSpec(), 2, 0).layout.size < 120_000
 
 
 def test_only_the_focused_part_trains_and_the_rest_is_in_evaluation_mode() -> None:
-    model = Model(ModelSpec("squeezenet1_1_linear"), 2, 0)
+    model = build_model(ModelSpec("squeezenet1_1_linear"), 2, 0)
     model.set_trainable(model.layout.names_in_groups(model.layout.depth - 1))
     trained = {name for name, parameter in model.parameters.items() if parameter.requires_grad}
     assert trained == {"classifier.1.weight", "classifier.1.bias"}
@@ -210,8 +222,8 @@ def test_a_scenario_reads_its_learning_part_without_torch() -> None:
 @pytest.mark.slow
 def test_the_compact_backbone_needs_no_torchvision() -> None:
     code = (
-        "import sys; from p2pftl.learning.networks.models import Model, ModelSpec;"
-        " Model(ModelSpec(), 2, 0);"
+        "import sys; from p2pftl.learning.networks.build import build_model, ModelSpec;"
+        " build_model(ModelSpec(), 2, 0);"
         " sys.exit('torchvision' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -10,10 +10,13 @@ import torch
 from safetensors.numpy import save_file
 from torch import Tensor
 
+from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.networks.backbones import BACKBONES
-from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
+from p2pftl.learning.networks.build import build_model, get_model_layout
+from p2pftl.learning.torch_setup import prepare_torch
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import uncached
 
 prepare_torch()
 COHORT = blobs(20)
@@ -32,13 +35,16 @@ def summarize_features(features: Tensor) -> np.ndarray:
 
 @pytest.mark.parametrize("backbone", BACKBONES)
 def test_the_head_sees_the_mean_of_what_every_layer_group_gives_out(backbone: str) -> None:
-    plain, wide = Model(spec(backbone), 3, 1), Model(spec(backbone, embedding="all"), 3, 1)
+    plain, wide = (
+        build_model(spec(backbone), 3, 1),
+        build_model(spec(backbone, embedding="all"), 3, 1),
+    )
     with torch.no_grad():
         groups = [
             plain.forward_until(torch.from_numpy(COHORT.images(slice(0, 16))), depth)
             for depth in range(1, plain.layout.depth)
         ]
-    seen = compute_embeddings(wide, wide.to_vector(), COHORT)
+    seen = compute_embeddings(uncached(wide), wide.to_vector(), COHORT)
     assert seen.shape == (20, wide.layout.shapes[-2][1])
     assert np.allclose(
         seen[:16], np.concatenate([summarize_features(group) for group in groups], 1), atol=1e-4
@@ -56,13 +62,13 @@ def test_the_body_is_the_same_one_and_starts_from_the_same_files(
     head = plain.names_in_groups(plain.depth - 1)
     assert wide.names == plain.names
     assert wide.groups == plain.groups
-    values = plain.unflatten(Model(spec(backbone), 3, 7).to_vector())
+    values = plain.unflatten(build_model(spec(backbone), 3, 7).to_vector())
     save_file(
         {name: np.ascontiguousarray(values[name]) for name in plain.names},
         tmp_path / "body.safetensors",
     )
     begun = wide.unflatten(
-        Model(
+        build_model(
             spec(backbone, embedding="all", weights=str(tmp_path / "body.safetensors")), 3, 1
         ).to_vector()
     )

@@ -8,13 +8,15 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Backbone, Compute
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.config import Backbone, Compute, ModelSpec
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.precision import (
     FASTER_IN_BF16,
     detect_bf16_instructions,
     resolve_compute,
 )
+from p2pftl.learning.torch_setup import prepare_torch
 from tests.learning.blobs import blobs
 
 prepare_torch()
@@ -28,9 +30,9 @@ BACKBONES: tuple[Backbone, ...] = (
 COHORT = blobs(64, seed=3)
 
 
-def train_compact_model(compute: Compute, steps: int = 24) -> tuple[Model, list[float]]:
+def train_compact_model(compute: Compute, steps: int = 24) -> tuple[FlatModule, list[float]]:
     """A compact model after some plain steps, and the loss before each of them."""
-    model = Model(ModelSpec(), 2, 4, compute)
+    model = build_model(ModelSpec(), 2, 4, compute)
     model.set_trainable(model.layout.names)
     losses = []
     for step in range(steps):
@@ -54,14 +56,14 @@ def test_auto_becomes_what_was_measured_faster_on_such_a_processor(backbone: Bac
         "bf16" if backbone in FASTER_IN_BF16.get(detect_bf16_instructions(), ()) else "fp32", "cpu"
     )
     assert resolve_compute(found, backbone) == found
-    assert Model(ModelSpec(backbone), 2, 0, Compute("auto", "cpu")).compute == found
+    assert build_model(ModelSpec(backbone), 2, 0, Compute("auto", "cpu")).compute == found
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 def test_without_a_gpu_auto_is_the_processor_and_cuda_is_one_clear_error() -> None:
     assert resolve_compute(Compute(), "compact").device == "cpu"
     with pytest.raises(ScenarioError, match=r"E138 compute\.device = cuda:"):
-        Model(ModelSpec(), 2, 0, Compute(device="cuda"))
+        build_model(ModelSpec(), 2, 0, Compute(device="cuda"))
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no GPU")
@@ -69,8 +71,8 @@ def test_without_a_gpu_auto_is_the_processor_and_cuda_is_one_clear_error() -> No
 def test_a_gpu_computes_what_the_processor_computes(backbone: Backbone) -> None:
     images = torch.from_numpy(blobs(4, size=64).images(slice(0, 4)))
     here, there = (
-        Model(ModelSpec(backbone), 2, 0),
-        Model(ModelSpec(backbone), 2, 0, Compute("fp32", "cuda")),
+        build_model(ModelSpec(backbone), 2, 0),
+        build_model(ModelSpec(backbone), 2, 0, Compute("fp32", "cuda")),
     )
     assert np.array_equal(here.to_vector(), there.to_vector())
     with torch.no_grad():
@@ -78,12 +80,12 @@ def test_a_gpu_computes_what_the_processor_computes(backbone: Backbone) -> None:
 
 
 def test_in_bfloat16_features_are_short_and_logits_parameters_and_gradients_are_not() -> None:
-    model = Model(ModelSpec(), 2, 0, FAST)
+    model = build_model(ModelSpec(), 2, 0, FAST)
     images = torch.from_numpy(COHORT.images(slice(0, 8)))
     assert model.forward_until(images, 2).dtype == torch.bfloat16
     assert model(images).dtype == model.flat.dtype == model.grad.dtype == torch.float32
     exact = replace(FAST, precision="fp32")
-    difference = (model(images) - Model(ModelSpec(), 2, 0, exact)(images)).abs().max()
+    difference = (model(images) - build_model(ModelSpec(), 2, 0, exact)(images)).abs().max()
     assert 0 < float(difference) < 0.01
 
 

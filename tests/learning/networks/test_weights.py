@@ -9,7 +9,9 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.torch_setup import prepare_torch
 
 prepare_torch()
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
@@ -25,7 +27,7 @@ def saved(
 
     `change` replaces or drops (None) entries.
     """
-    state: dict[str, torch.Tensor | None] = dict(Model(ModelSpec(), 7, 9).module.state_dict())
+    state: dict[str, torch.Tensor | None] = dict(build_model(ModelSpec(), 7, 9).module.state_dict())
     state |= change or {}
     kept = {name: t.contiguous() for name, t in state.items() if t is not None}
     save_file({name: t.to(dtype) if t.is_floating_point() else t for name, t in kept.items()}, path)
@@ -34,7 +36,7 @@ def saved(
 
 def refusal(spec: ModelSpec) -> str:
     with pytest.raises(ScenarioError) as caught:
-        Model(spec, 2, 0).to_vector()
+        build_model(spec, 2, 0).to_vector()
     assert caught.value.code == "E127"
     return str(caught.value)
 
@@ -44,8 +46,11 @@ def test_a_file_gives_the_body_and_the_seed_gives_the_head(
     tmp_path: Path, dtype: torch.dtype
 ) -> None:
     spec = ModelSpec(weights=saved(tmp_path / "stage-1.safetensors", dtype=dtype))
-    model = Model(spec, 2, 0)
-    fresh, source = Model(ModelSpec(), 2, 0).to_vector(), Model(ModelSpec(), 7, 9).to_vector()
+    model = build_model(spec, 2, 0)
+    fresh, source = (
+        build_model(ModelSpec(), 2, 0).to_vector(),
+        build_model(ModelSpec(), 7, 9).to_vector(),
+    )
     (body,) = model.layout.ranges(model.layout.names_in_groups(0, model.layout.depth - 2))
     assert np.array_equal(
         model.to_vector()[: body[1]], torch.from_numpy(source[: body[1]]).to(dtype).float().numpy()
@@ -55,7 +60,7 @@ def test_a_file_gives_the_body_and_the_seed_gives_the_head(
 
 def test_a_file_without_a_head_will_do(tmp_path: Path) -> None:
     path = saved(tmp_path / "body.safetensors", {"head.weight": None, "head.bias": None})
-    assert len(Model(ModelSpec(weights=path), 2, 0).to_vector())
+    assert len(build_model(ModelSpec(weights=path), 2, 0).to_vector())
 
 
 def test_a_file_of_another_network_is_refused_by_the_keys_that_differ(tmp_path: Path) -> None:
@@ -110,7 +115,7 @@ def test_an_unknown_name_is_refused_without_any_download() -> None:
 
 @pytest.mark.skipif(not IMAGENET.exists(), reason=f"{IMAGENET} is not here")
 def test_imagenet_squeezenet_loads_from_half_precision() -> None:
-    model = Model(ModelSpec("squeezenet1_1", str(IMAGENET)), 2, 0)
+    model = build_model(ModelSpec("squeezenet1_1", str(IMAGENET)), 2, 0)
     source = load_file(IMAGENET)["features.12.expand3x3.weight"].float()
     assert torch.equal(model.parameters["features.12.expand3x3.weight"].detach(), source)
     assert model.parameters["classifier.1.weight"].shape == (2, 512, 1, 1)

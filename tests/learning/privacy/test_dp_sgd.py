@@ -11,18 +11,21 @@ import torch
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Recipe
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining, UnitGradients
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy
-from p2pftl.learning.training import ClassificationObjective, fit_model
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import FedProx, FixBN, Full, Head, Transfer
 from p2pftl.params import gather_ranges
+from p2pftl.tasks.classification.policy import Classification
+from p2pftl.tasks.network_objective import NetworkObjective
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import fit_model, make_objective, uncached
 
 prepare_torch()
-MODEL, COHORT, KEY = Model(ModelSpec(), 2, 1), blobs(12, 16), (1, "ct-01", 0)
+MODEL, COHORT, KEY = build_model(ModelSpec(), 2, 1), blobs(12, 16), (1, "ct-01", 0)
 START, LAYOUT = MODEL.to_vector(), MODEL.layout
 PATIENTS = ((0, 1, 2), (3, 4, 5), (6, 7, 8), (9, 10, 11))
 ONE_STEP = Recipe(lr=1.0, momentum=0.0, batch=12)
@@ -37,11 +40,11 @@ def train_locally(
     noise: float = 0.0,
     rate: float = 1.0,
     key: tuple[int, str, int] | None = KEY,
-    objective: type[ClassificationObjective] = ClassificationObjective,
+    objective: type[NetworkObjective] = NetworkObjective,
     units: Any = PATIENTS,
 ) -> TrainingResult:
     mechanism = GaussianMechanism(Privacy(noise=1, clip=clip), units, rate, noise)
-    made = objective(MODEL, cohort, recipe, KEY)
+    made = objective(uncached(MODEL), Classification(), cohort, recipe, KEY)
     private = PrivateTraining(MODEL, made, recipe, transfer, KEY, mechanism, NoiseSource(key))
     return private.run(START, transfer.plan(0, LAYOUT))
 
@@ -105,7 +108,7 @@ def test_patients_come_into_batches_independently(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize("units", [PATIENTS, [(row,) for row in range(4)]])
 def test_vmap_gives_the_gradients_of_the_loop(units: Any) -> None:
     (phase,) = FixBN().plan(0, LAYOUT).phases
-    objective, found = ClassificationObjective(MODEL, COHORT, ONE_STEP, KEY), []
+    objective, found = make_objective(MODEL, COHORT, ONE_STEP, KEY), []
     MODEL.load(START)
     MODEL.set_trainable(phase.trained)
     objective.begin_phase(phase, 0)
@@ -119,7 +122,7 @@ def test_vmap_gives_the_gradients_of_the_loop(units: Any) -> None:
 
 
 def test_a_patient_whose_loss_is_not_finite_does_not_show() -> None:
-    class Failing(ClassificationObjective):
+    class Failing(NetworkObjective):
         def compute_loss(self, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
             return super().compute_loss(outputs, targets) / int(targets[0])  # not with vmap
 
@@ -129,7 +132,7 @@ def test_a_patient_whose_loss_is_not_finite_does_not_show() -> None:
 
 
 def test_a_buffer_that_learns_in_evaluation_mode_is_refused() -> None:
-    class Leaking(ClassificationObjective):
+    class Leaking(NetworkObjective):
         def make_batch(self, rows: Any, step: int) -> Any:
             MODEL.module.get_buffer(min(MODEL.statistics)).add_(float(rows[0]))
             return super().make_batch(rows, step)

@@ -13,9 +13,10 @@ import numpy as np
 import pytest
 
 from p2pftl import events as facts
-from p2pftl.learning.config import CLASSIFICATION_METRICS, FeatureCache, Recipe
+from p2pftl.learning.config import CLASSIFICATION_METRICS, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.report.figures import list_figures
@@ -29,13 +30,14 @@ from p2pftl.strategies.gates import GainGate, MeasuringGate
 from p2pftl.tasks.classification.task import ClassificationTask
 from p2pftl.world.topologies import Complete
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_classifier
 from tests.report.figures.test_figures import assert_every_chart_is_a_figure
 from tests.report.pages.test_run_report import sound
 from tests.runner.end_to_end.test_exchange_gains import BAD, FIVE, run
 from tests.toys import Outcome, play, toy
 
 prepare_torch()
-MODEL = Model(ModelSpec(), 2, 1)
+MODEL = build_model(ModelSpec(), 2, 1)
 START = MODEL.to_vector()
 NAMES = ("ct-01", "ct-02", "ct-03")
 
@@ -201,7 +203,7 @@ def clinics(gate: Any, transfer: Transfer, features: CachedFeatures, rounds: int
         if name == BAD:
             for split in ("train", "validation"):
                 np.subtract(1, cohorts[split].labels, out=cohorts[split].labels)
-        return ClassificationTask(
+        return build_classifier(
             name,
             MODEL,
             START,

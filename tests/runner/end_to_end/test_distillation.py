@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 from p2pftl import events
-from p2pftl.learning.config import FeatureCache, Recipe
+from p2pftl.learning.config import FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.distillation.losses import train_with_teachers
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import Teacher
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
-from p2pftl.learning.training import fit_model
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.keep import KeepOwn
@@ -28,11 +28,12 @@ from p2pftl.world.incidents import Crash
 from p2pftl.world.topologies import Complete
 from tests.history import check_history
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_classifier, build_student, fit_model
 from tests.runs import keep_fast
 from tests.toys import Toy, play, toy
 
 prepare_torch()
-MODEL, MATE = (Model(ModelSpec(), 2, 1) for _ in range(2))
+MODEL, MATE = (build_model(ModelSpec(), 2, 1) for _ in range(2))
 START = MODEL.to_vector()
 FEATURES = CachedFeatures(MODEL, FeatureCache())
 NAMES = ("ct-01", "ct-02", "ct-03", "ct-04")
@@ -52,7 +53,7 @@ class Teach:
             "test": blobs(20, seed=99),
         }
         recipe = Recipe(lr=0.02, batch=8)
-        return ClassificationTask(
+        return build_classifier(
             name,
             MODEL,
             START,
@@ -101,7 +102,7 @@ def test_the_training_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path
     lesson = Full().plan(0, MODEL.layout)
 
     def pupil(name: str, own: Any, round: int) -> Student:
-        return Student(
+        return build_student(
             MODEL, MATE, own, tasks[name].cohorts["train"], tasks[name].recipe, (1, name, round)
         )
 

@@ -16,8 +16,10 @@ from safetensors.numpy import load_file
 
 from p2pftl import events
 from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.protocol.transport.messages import read_message_header
 from p2pftl.scenario.load import load_scenario
@@ -36,7 +38,7 @@ from tests.runs import Ran, finished, here, keep_fast, write_scenario
 from tests.toys import Toy, Wire, conduct, play, toy
 
 prepare_torch()
-FIRST = Model(ModelSpec(), 2, 5).to_vector()
+FIRST = build_model(ModelSpec(), 2, 5).to_vector()
 EIGHT = tuple(f"ct-0{number}" for number in range(1, 9))
 PROXYFL: dict[str, Any] = {"partners": OnePeerExponential(), "aggregator": ReplaceOwn()}
 

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
-from p2pftl.learning.metrics import score_model
-from p2pftl.learning.networks.models import Model, ModelSpec
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.transfer import Head
 from p2pftl.params import Vector
 from p2pftl.strategies.keep import KeepOwn
@@ -22,6 +22,7 @@ from p2pftl.strategies.pairs import DisjointPairs
 from p2pftl.strategies.partners import AllNeighbours
 from p2pftl.tasks.classification.task import ClassificationTask
 from p2pftl.world.topologies import Complete
+from tests.learning.classifiers import build_classifier, score_model
 from tests.strategies.server.test_clustered_synthetic import NAMES, PLANTED, cohorts, model, start
 from tests.toys import play, toy
 
@@ -33,7 +34,7 @@ class Contradicted:
     """Makes the tasks of a run: heads on features from a first stage on other patients."""
 
     cohorts: dict[str, Cohort]
-    model: Model
+    model: FlatModule
     start: Vector
     knowledge: DistillationPolicy | None
 
@@ -41,8 +42,8 @@ class Contradicted:
         own = self.cohorts[name]
         none = replace(own, pixels=own.pixels[:0], labels=own.labels[:0])
         cohorts = {"train": own, "validation": none, "test": own}
-        mate = Model(ModelSpec(), 2, 3)
-        return ClassificationTask(
+        mate = build_model(ModelSpec(), 2, 3)
+        return build_classifier(
             name,
             self.model,
             self.start,
@@ -59,7 +60,7 @@ class Contradicted:
 
 @pytest.mark.slow
 def test_def_kt_is_right_in_both_groups_where_averaging_is_as_good_as_a_coin(
-    tmp_path: Path, cohorts: dict[str, Cohort], model: Model, start: Vector
+    tmp_path: Path, cohorts: dict[str, Cohort], model: FlatModule, start: Vector
 ) -> None:
     """Every twin's model is asked for the slices of the two others of its group, none of which it
     had as its own.

@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 from p2pftl.compare.run_matrix import expand_grid, load_variants
 from p2pftl.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.networks.models import Model
+from p2pftl.learning.networks.build import build_model
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.runner import run as runner
 from p2pftl.runner.source_task import SourceStage
@@ -147,8 +147,10 @@ def test_every_twin_starts_from_the_mean_body_of_the_source_and_a_new_head(
     scenario = load_scenario(target)
     file = min((run_target.folder / "source" / "start").glob("mean-*.safetensors"))
     layout = compile_plan(scenario).layout
-    begun = layout.unflatten(Model(ModelSpec(weights=str(file)), 2, scenario.seed).to_vector())
-    fresh = layout.unflatten(Model(scenario.model, 2, scenario.seed).to_vector())
+    begun = layout.unflatten(
+        build_model(ModelSpec(weights=str(file)), 2, scenario.seed).to_vector()
+    )
+    fresh = layout.unflatten(build_model(scenario.model, 2, scenario.seed).to_vector())
     head = set(layout.names_in_groups(layout.depth - 1))
     for name in layout.names:
         mean = np.mean([model[name].astype(np.float64) for model in models], axis=0).astype(
@@ -190,7 +192,7 @@ def test_with_its_head_a_twin_starts_as_that_twin_ended(target: Path, run_target
     plan = SourceStage.from_target(compile_plan(load_scenario(target, changes))).load_target(
         run_target.folder / "source"
     )
-    begun = plan.layout.unflatten(Model(plan.scenario.model, 2, 4).to_vector())
+    begun = plan.layout.unflatten(build_model(plan.scenario.model, 2, 4).to_vector())
     for name, tensor in load_file(
         run_target.folder / "source" / "models" / "ct-02.safetensors"
     ).items():

@@ -8,7 +8,7 @@ import torch
 from torch.nn.functional import cross_entropy, log_softmax, nll_loss, softmax
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.distillation.losses import (
     EmbeddingHook,
@@ -19,13 +19,16 @@ from p2pftl.learning.distillation.losses import (
     count_equal_groups,
 )
 from p2pftl.learning.interfaces import Batch, DistillationLoss, Teacher
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.phase_optimizer import PhaseOptimizer
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import mark_possible_classes
 from p2pftl.learning.transfer import Full, Head, Phase
 from p2pftl.params import Vector, weighted_sum
 from p2pftl.strategies.knowledge.policies import Distil, Mutual, Similar
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_student
 
 prepare_torch()
 COHORT = blobs(24)
@@ -35,13 +38,13 @@ OTHERS = torch.tensor([[0.5, 1.0, -1.0], [2.0, 2.0, 2.0]])
 
 
 @pytest.fixture(scope="module")
-def pair() -> tuple[Model, Model]:
-    return Model(ModelSpec(), 2, 1), Model(ModelSpec(), 2, 1)
+def pair() -> tuple[FlatModule, FlatModule]:
+    return build_model(ModelSpec(), 2, 1), build_model(ModelSpec(), 2, 1)
 
 
 def vector_of(seed: int) -> Vector:
     """A model that is sure of itself: with its head at 0.01 it would say next to nothing."""
-    model = Model(ModelSpec(), 2, seed)
+    model = build_model(ModelSpec(), 2, seed)
     ((start, stop),) = model.layout.ranges(("head.weight",))
     vector = model.to_vector()
     vector[start:stop] *= 100
@@ -49,9 +52,9 @@ def vector_of(seed: int) -> Vector:
 
 
 def pupil_of(
-    pair: tuple[Model, Model], own: Vector, cohort: Cohort = COHORT, round: int = 0
+    pair: tuple[FlatModule, FlatModule], own: Vector, cohort: Cohort = COHORT, round: int = 0
 ) -> Student:
-    return Student(*pair, own, cohort, RECIPE, (1, "ct-01", round))
+    return build_student(*pair, own, cohort, RECIPE, (1, "ct-01", round))
 
 
 def tutor(vector: Vector, name: str = "b", weight: float = 0.5) -> Teacher:
@@ -89,14 +92,14 @@ def learn(
     return vector
 
 
-def compute_logits(model: Model, vector: Vector, cohort: Cohort = COHORT) -> torch.Tensor:
+def compute_logits(model: FlatModule, vector: Vector, cohort: Cohort = COHORT) -> torch.Tensor:
     model.load(vector)
     model.freeze()
     with torch.no_grad():
         return model(torch.from_numpy(cohort.images()))
 
 
-def right(model: Model, vector: Vector, cohort: Cohort) -> float:
+def right(model: FlatModule, vector: Vector, cohort: Cohort) -> float:
     return float(
         (compute_logits(model, vector, cohort).argmax(1) == torch.from_numpy(cohort.labels))
         .float()
@@ -130,7 +133,9 @@ def test_no_gradient_reaches_the_teacher() -> None:
 
 
 @pytest.mark.parametrize("keep", ["received", "own"])
-def test_mutual_learning_is_def_kt_written_by_hand(pair: tuple[Model, Model], keep: str) -> None:
+def test_mutual_learning_is_def_kt_written_by_hand(
+    pair: tuple[FlatModule, FlatModule], keep: str
+) -> None:
     """The two networks as torch modules under torch.optim, both losses from the predictions before
     the step.
     """
@@ -138,8 +143,8 @@ def test_mutual_learning_is_def_kt_written_by_hand(pair: tuple[Model, Model], ke
     pupil = pupil_of(pair, one)
     ours = learn(pupil, Mutual(0.7, keep).build_loss(pupil, [tutor(other)]), steps=4)  # type: ignore[arg-type]
 
-    def trainable(vector: Vector) -> tuple[Model, torch.optim.SGD]:
-        model = Model(ModelSpec(), 2, 1)
+    def trainable(vector: Vector) -> tuple[FlatModule, torch.optim.SGD]:
+        model = build_model(ModelSpec(), 2, 1)
         model.load(vector)
         model.set_trainable(model.layout.names)
         return model, torch.optim.SGD(
@@ -164,7 +169,7 @@ def test_mutual_learning_is_def_kt_written_by_hand(pair: tuple[Model, Model], ke
 
 
 def test_without_a_pull_the_received_model_is_trained_as_if_it_were_alone(
-    pair: tuple[Model, Model],
+    pair: tuple[FlatModule, FlatModule],
 ) -> None:
     one, other = vector_of(1), vector_of(2)
     pupil = pupil_of(pair, one)
@@ -177,7 +182,7 @@ def test_without_a_pull_the_received_model_is_trained_as_if_it_were_alone(
 
 
 def test_who_is_kept_does_not_depend_on_who_came_and_who_was_there(
-    pair: tuple[Model, Model],
+    pair: tuple[FlatModule, FlatModule],
 ) -> None:
     one, other = vector_of(1), vector_of(2)
     there, came = pupil_of(pair, one), pupil_of(pair, other)
@@ -186,7 +191,9 @@ def test_who_is_kept_does_not_depend_on_who_came_and_who_was_there(
     assert own.tobytes() == received.tobytes()
 
 
-def test_one_of_several_tutors_is_drawn_anew_each_round(pair: tuple[Model, Model]) -> None:
+def test_one_of_several_tutors_is_drawn_anew_each_round(
+    pair: tuple[FlatModule, FlatModule],
+) -> None:
     three = [tutor(vector_of(seed), name) for seed, name in ((2, "b"), (3, "c"), (4, "d"))]
     drawn = [
         Mutual()
@@ -198,7 +205,7 @@ def test_one_of_several_tutors_is_drawn_anew_each_round(pair: tuple[Model, Model
     assert set(drawn) == {one.vector.tobytes() for one in three}
 
 
-def test_learning_in_company_is_deterministic(pair: tuple[Model, Model]) -> None:
+def test_learning_in_company_is_deterministic(pair: tuple[FlatModule, FlatModule]) -> None:
     for policy in (Mutual(), Distil(features=0.5), Similar()):
         pupil = pupil_of(pair, vector_of(1))
         some = [tutor(vector_of(2)), tutor(vector_of(3), "c", 0.2)]
@@ -208,7 +215,9 @@ def test_learning_in_company_is_deterministic(pair: tuple[Model, Model]) -> None
         assert first == again
 
 
-def test_only_what_a_phase_trains_moves_in_the_second_network(pair: tuple[Model, Model]) -> None:
+def test_only_what_a_phase_trains_moves_in_the_second_network(
+    pair: tuple[FlatModule, FlatModule],
+) -> None:
     model = pair[0]
     one = vector_of(1)
     ((start, stop),) = model.layout.ranges(model.layout.names_in_groups(model.layout.depth - 1))
@@ -226,7 +235,7 @@ def test_only_what_a_phase_trains_moves_in_the_second_network(pair: tuple[Model,
 
 
 def test_a_last_image_alone_does_not_move_the_second_networks_statistics(
-    pair: tuple[Model, Model],
+    pair: tuple[FlatModule, FlatModule],
 ) -> None:
     one, other = vector_of(1), vector_of(2)
     pupil = pupil_of(pair, one)
@@ -249,7 +258,7 @@ def of_class(cohort: Cohort, label: int) -> Cohort:
     return Cohort(cohort.pixels[rows], cohort.labels[rows], cohort.unit)
 
 
-def apart(model: Model, student: Vector, teacher: Vector) -> float:
+def apart(model: FlatModule, student: Vector, teacher: Vector) -> float:
     return float(compute_kl_loss(compute_logits(model, teacher), compute_logits(model, student)))
 
 
@@ -257,7 +266,7 @@ def apart(model: Model, student: Vector, teacher: Vector) -> float:
     "policy", [Distil(), Distil(teachers="losses"), Distil(weight=2, temperature=1)], ids=repr
 )
 def test_distillation_brings_the_model_nearer_to_its_tutor_than_local_training(
-    policy: DistillationPolicy, pair: tuple[Model, Model]
+    policy: DistillationPolicy, pair: tuple[FlatModule, FlatModule]
 ) -> None:
     one, other = vector_of(1), vector_of(2)
     pupil = pupil_of(pair, one)
@@ -266,7 +275,7 @@ def test_distillation_brings_the_model_nearer_to_its_tutor_than_local_training(
     assert apart(pair[0], taught, other) < 0.8 * apart(pair[0], alone, other)
 
 
-def test_mutual_learning_brings_both_models_together(pair: tuple[Model, Model]) -> None:
+def test_mutual_learning_brings_both_models_together(pair: tuple[FlatModule, FlatModule]) -> None:
     one, other = vector_of(1), vector_of(2)
     pupil = pupil_of(pair, one)
 
@@ -281,7 +290,7 @@ def test_mutual_learning_brings_both_models_together(pair: tuple[Model, Model]) 
 
 
 def test_a_tutor_alone_counts_the_same_in_either_way_and_whatever_its_weight(
-    pair: tuple[Model, Model],
+    pair: tuple[FlatModule, FlatModule],
 ) -> None:
     pupil, other = pupil_of(pair, vector_of(1)), vector_of(2)
     ways = [
@@ -293,7 +302,7 @@ def test_a_tutor_alone_counts_the_same_in_either_way_and_whatever_its_weight(
 
 
 def test_feature_distillation_turns_the_embeddings_towards_the_tutors(
-    pair: tuple[Model, Model],
+    pair: tuple[FlatModule, FlatModule],
 ) -> None:
     pupil, other = pupil_of(pair, vector_of(1)), vector_of(2)
 
@@ -318,7 +327,7 @@ def test_feature_distillation_turns_the_embeddings_towards_the_tutors(
     "backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"]
 )
 def test_the_embedding_is_one_vector_per_image_in_every_backbone(backbone: str) -> None:
-    model = Model(ModelSpec(backbone), 3, 1)  # type: ignore[arg-type]
+    model = build_model(ModelSpec(backbone), 3, 1)  # type: ignore[arg-type]
     tap = EmbeddingHook(model)
     with torch.no_grad():
         model(torch.zeros(2, 1, 64, 64))
@@ -328,7 +337,7 @@ def test_the_embedding_is_one_vector_per_image_in_every_backbone(backbone: str) 
 
 
 def test_a_model_like_the_own_one_counts_as_much_and_a_strange_one_least(
-    pair: tuple[Model, Model],
+    pair: tuple[FlatModule, FlatModule],
 ) -> None:
     own, strange = vector_of(1), vector_of(2)
     near = (own + 0.02 * (strange - own)).astype(np.float32)
@@ -339,7 +348,9 @@ def test_a_model_like_the_own_one_counts_as_much_and_a_strange_one_least(
     assert np.allclose(start, own, atol=1e-6)
 
 
-def test_layers_are_alike_up_to_the_first_that_differs_in_a_bit(pair: tuple[Model, Model]) -> None:
+def test_layers_are_alike_up_to_the_first_that_differs_in_a_bit(
+    pair: tuple[FlatModule, FlatModule],
+) -> None:
     layout, one = pair[0].layout, vector_of(1)
     ((first, _),) = layout.ranges(layout.names_in_groups(2, 2))
     other = one.copy()
@@ -356,16 +367,16 @@ def test_what_training_costs_with_teachers() -> None:
 
 
 def test_on_shards_of_one_class_each_mutual_learning_keeps_what_averaging_loses(
-    pair: tuple[Model, Model],
+    pair: tuple[FlatModule, FlatModule],
 ) -> None:
     """Two networks that see blobs, each in its own way: their mean sees none, and one class alone
     cannot teach it again.
     """
     gentle, test = Recipe(lr=0.02, batch=8), blobs(60, seed=5)
     known = [
-        Student(
+        build_student(
             *pair,
-            Model(ModelSpec(), 2, seed).to_vector(),
+            build_model(ModelSpec(), 2, seed).to_vector(),
             blobs(96, seed=9),
             gentle,
             (1, "before", 0),
@@ -375,7 +386,7 @@ def test_on_shards_of_one_class_each_mutual_learning_keeps_what_averaging_loses(
     grown = [learn(pupil, NoDistillation(pupil.vector), steps=60) for pupil in known]
     assert [right(pair[0], vector, test) for vector in grown] == [1, 1]
     pupils = [
-        Student(*pair, own, of_class(blobs(48), label), gentle, (1, "ct", 0))
+        build_student(*pair, own, of_class(blobs(48), label), gentle, (1, "ct", 0))
         for label, own in enumerate(grown)
     ]
     mean = weighted_sum(grown, [0.5, 0.5])

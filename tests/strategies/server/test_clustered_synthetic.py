@@ -8,10 +8,10 @@ import pytest
 
 from p2pftl.data.cohort import Cohort, Shard
 from p2pftl.data.scanner import Scanner
-from p2pftl.learning.config import Recipe
-from p2pftl.learning.metrics import score_model
-from p2pftl.learning.networks.models import Model, ModelSpec, prepare_torch
-from p2pftl.learning.training import fit_model
+from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head
 from p2pftl.params import Vector, gather_ranges, scatter_ranges
 from p2pftl.protocol.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
@@ -19,6 +19,7 @@ from p2pftl.strategies.server.clustered import ClusteredFL
 from p2pftl.strategies.server.fedavg import FedAvg
 from p2pftl.strategies.server.ifca import IFCA
 from p2pftl.synthetic.sources.thorax import SyntheticCT
+from tests.learning.classifiers import fit_model, score_model
 
 NAMES = tuple(f"ct-{k}" for k in range(1, 7))
 PLANTED = (("ct-1", "ct-3", "ct-5"), ("ct-2", "ct-4", "ct-6"))
@@ -69,13 +70,13 @@ def cohorts(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Cohort]:
 
 
 @pytest.fixture(scope="module")
-def model() -> Model:
+def model() -> FlatModule:
     prepare_torch()
-    return Model(ModelSpec(), 2, 3)
+    return build_model(ModelSpec(), 2, 3)
 
 
 @pytest.fixture(scope="module")
-def start(model: Model, cohorts: dict[str, Cohort]) -> Vector:
+def start(model: FlatModule, cohorts: dict[str, Cohort]) -> Vector:
     """A first stage on other patients.
 
     From it only the head is learnt: a whole network would learn such small shards by heart.
@@ -91,7 +92,11 @@ def start(model: Model, cohorts: dict[str, Cohort]) -> Vector:
 
 
 def learnt(
-    policy: Coordinator, model: Model, start: Vector, cohorts: dict[str, Cohort], rounds: int = 15
+    policy: Coordinator,
+    model: FlatModule,
+    start: Vector,
+    cohorts: dict[str, Cohort],
+    rounds: int = 15,
 ) -> tuple[tuple[tuple[str, ...], ...], list[float]]:
     """Return the groups, and each twin's accuracy on its own slices."""
     models, chosen = dict.fromkeys(NAMES, start), dict.fromkeys(NAMES, -1)
@@ -147,7 +152,7 @@ def learnt(
     ids=repr,
 )
 def test_the_planted_groups_are_recovered_exactly_and_every_twin_is_right(
-    policy: Coordinator, model: Model, start: Vector, cohorts: dict[str, Cohort]
+    policy: Coordinator, model: FlatModule, start: Vector, cohorts: dict[str, Cohort]
 ) -> None:
     groups, right = learnt(policy, model, start, cohorts)
     assert groups == PLANTED
@@ -156,7 +161,7 @@ def test_the_planted_groups_are_recovered_exactly_and_every_twin_is_right(
 
 @pytest.mark.slow
 def test_one_model_for_all_is_as_good_as_a_coin(
-    model: Model, start: Vector, cohorts: dict[str, Cohort]
+    model: FlatModule, start: Vector, cohorts: dict[str, Cohort]
 ) -> None:
     _, right = learnt(FedAvg(), model, start, cohorts)
     assert sum(right) / len(right) < 0.6

@@ -19,7 +19,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.strategies.knowledge.experts import Experts
 from p2pftl.strategies.knowledge.policies import Fed3R, extend_layout
 from p2pftl.tasks.classification.experts import ExpertsTask, attend_to_experts, mix_experts
-from p2pftl.tasks.classification.task import ClassificationTask
+from tests.learning.classifiers import build_classifier
 from tests.runner.end_to_end.test_equal_conditions import SKEWED, run_skewed
 from tests.runs import write_scenario
 from tests.tasks.classification.test_fed3r import NOW, closed
@@ -27,7 +27,7 @@ from tests.tasks.classification.test_lda import COHORTS, MODEL, SPEC, START
 
 
 def build_experts(policy: Experts) -> ExpertsTask:
-    task = ClassificationTask("ct-01", MODEL, START, COHORTS, Recipe(lr=1e-9), Head(), 1, 3)
+    task = build_classifier("ct-01", MODEL, START, COHORTS, Recipe(lr=1e-9), Head(), 1, 3)
     return ExpertsTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
 
 

@@ -15,7 +15,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.transfer import Full
 from p2pftl.strategies.knowledge.policies import Fed3R, extend_layout
 from p2pftl.tasks.classification.fed3r import Fed3RTask
-from p2pftl.tasks.classification.task import ClassificationTask
+from tests.learning.classifiers import build_classifier, uncached
 from tests.tasks.classification.test_lda import COHORTS, MODEL, RECIPE, SPEC, START, points
 
 STATISTICS = ("lda.sum", "lda.product", "lda.count")
@@ -36,7 +36,7 @@ def test_summed_moments_give_the_ridge_regression_of_all_images() -> None:
 
 
 def closed(policy: Fed3R) -> Fed3RTask:
-    task = ClassificationTask("ct-01", MODEL, START, COHORTS, RECIPE, Full(), 1, 3)
+    task = build_classifier("ct-01", MODEL, START, COHORTS, RECIPE, Full(), 1, 3)
     return Fed3RTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
 
 
@@ -49,7 +49,7 @@ def test_the_first_round_computes_a_head_and_the_next_one_trains_it(solver: str)
     model, statistics = task.split_vector(first.vector)
     assert model.tobytes() == START.tobytes()
     cohort = COHORTS["train"]
-    embeddings = compute_embeddings(MODEL, START, cohort)
+    embeddings = compute_embeddings(uncached(MODEL), START, cohort)
     own = compute_class_statistics(embeddings, cohort.labels, 3, 1)
     assert statistics.tobytes() == own.tobytes()
     assert task.score(first.vector, "test", NOW, 0)["accuracy"] > 0.5

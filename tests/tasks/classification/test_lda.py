@@ -10,7 +10,7 @@ import torch
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.distillation.class_statistics import (
     compute_class_statistics,
     fit_linear_discriminant,
@@ -20,18 +20,19 @@ from p2pftl.learning.distillation.class_statistics import (
 from p2pftl.learning.distillation.losses import EmbeddingHook, compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.backbones import BACKBONES
-from p2pftl.learning.networks.custom_model import check_embeddings
-from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
+from p2pftl.learning.networks.build import build_model, get_model_layout
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head
 from p2pftl.params import Vector
 from p2pftl.strategies.knowledge.policies import LdaHead, extend_layout
 from p2pftl.tasks.classification.lda import LdaTask
-from p2pftl.tasks.classification.task import ClassificationTask
+from p2pftl.tasks.model_info import check_embeddings
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_classifier, uncached
 
 prepare_torch()
 SPEC = ModelSpec()
-MODEL = Model(SPEC, 3, 1)
+MODEL = build_model(SPEC, 3, 1)
 START = MODEL.to_vector()
 COHORTS = {"train": blobs(24), "validation": blobs(0), "test": blobs(40, seed=9)}
 RECIPE = Recipe(lr=0.05, batch=8, epochs=2)
@@ -51,7 +52,7 @@ def points(
 
 def closed(policy: LdaHead = LdaHead()) -> LdaTask:
     """Three classes, of which the blobs are two."""
-    task = ClassificationTask("ct-01", MODEL, START, COHORTS, RECIPE, Full(), 1, 3)
+    task = build_classifier("ct-01", MODEL, START, COHORTS, RECIPE, Full(), 1, 3)
     return LdaTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
 
 
@@ -148,13 +149,13 @@ def test_embeddings_without_any_spread_within_classes_give_the_nearest_mean() ->
 
 def test_a_head_with_a_relu_after_it_is_refused() -> None:
     with pytest.raises(ScenarioError, match=r"E128.*use squeezenet1_1_linear"):
-        check_embeddings(ModelSpec("squeezenet1_1"), 3)
+        check_embeddings(MODEL, ModelSpec("squeezenet1_1"))
 
 
 @pytest.mark.parametrize("backbone", [name for name in BACKBONES if name != "squeezenet1_1"])
 def test_the_head_of_every_backbone_computes_the_discriminant(backbone: str) -> None:
     spec = ModelSpec(backbone)  # type: ignore[arg-type]
-    model = Model(spec, 3, 1)
+    model = build_model(spec, 3, 1)
     start = model.to_vector()
     rng = np.random.default_rng(1)
     width = LdaHead().extra_layout(spec, get_model_layout(spec, 3)).shapes[0][1]
@@ -204,7 +205,9 @@ def test_the_model_learns_as_it_would_without_and_its_moments_stand_behind() -> 
     cohort = COHORTS["train"]
     assert np.array_equal(
         known,
-        compute_class_statistics(compute_embeddings(MODEL, model, cohort), cohort.labels, 3, 3),
+        compute_class_statistics(
+            compute_embeddings(uncached(MODEL), model, cohort), cohort.labels, 3, 3
+        ),
     )
 
 
@@ -213,7 +216,7 @@ def test_what_is_known_of_others_gives_way_by_as_much_as_is_renewed() -> None:
     before = np.concatenate((START, np.full(task.layout.size - len(START), 8.0, np.float32)))
     model, known = task.split_vector(fitted(task, before))
     own = compute_class_statistics(
-        compute_embeddings(MODEL, model, COHORTS["train"]), COHORTS["train"].labels, 3, 3
+        compute_embeddings(uncached(MODEL), model, COHORTS["train"]), COHORTS["train"].labels, 3, 3
     )
     assert np.allclose(known, 0.75 * 8 + 0.25 * own)
 
@@ -223,7 +226,9 @@ def test_mirrored_images_are_told_of_too_and_add_up() -> None:
     model, known = task.split_vector(fitted(task))
     mirrored = Cohort(np.ascontiguousarray(cohort.pixels[:, :, ::-1]), cohort.labels, "grey")
     both = [
-        compute_class_statistics(compute_embeddings(MODEL, model, images), cohort.labels, 3, 3)
+        compute_class_statistics(
+            compute_embeddings(uncached(MODEL), model, images), cohort.labels, 3, 3
+        )
         for images in (cohort, mirrored)
     ]
     assert np.array_equal(known, both[0] + both[1])
@@ -254,7 +259,7 @@ def test_a_twin_of_one_class_tells_two_apart_by_what_it_heard_of_the_other() -> 
     own = Cohort(cohort.pixels[bright], cohort.labels[bright], "grey")
     one = replace(task, task=replace(task.task, transfer=Head(), cohorts={**COHORTS, "train": own}))
     heard = compute_class_statistics(
-        compute_embeddings(MODEL, START, cohort)[dark], cohort.labels[dark], 3, 3
+        compute_embeddings(uncached(MODEL), START, cohort)[dark], cohort.labels[dark], 3, 3
     )
     alone, wiser = fitted(one), fitted(one, np.concatenate((START, heard)))
     assert one.task.score(one.split_vector(alone)[0], "test", CurrentData(), 0)["accuracy"] == 0.5

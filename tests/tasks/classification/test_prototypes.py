@@ -10,8 +10,8 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Recipe
-from p2pftl.learning.distillation.losses import EmbeddingHook
+from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.distillation.losses import EmbeddingHook, compute_embeddings
 from p2pftl.learning.distillation.prototypes import (
     PrototypeLoss,
     compute_prototypes,
@@ -19,19 +19,20 @@ from p2pftl.learning.distillation.prototypes import (
 )
 from p2pftl.learning.interfaces import Batch, CurrentData
 from p2pftl.learning.networks.backbones import BACKBONES
-from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
+from p2pftl.learning.networks.build import build_model, get_model_layout
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full, Transfer
 from p2pftl.params import Vector, count_elements
 from p2pftl.protocol.interfaces import SharedModel, WeightedUpdate
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.knowledge.policies import Prototypes, extend_layout, strip_extra_layout
 from p2pftl.tasks.classification.prototypes import PrototypeTask
-from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_classifier, uncached
 
 prepare_torch()
 SPEC = ModelSpec()
-MODEL = Model(SPEC, 3, 1)
+MODEL = build_model(SPEC, 3, 1)
 START = MODEL.to_vector()
 WIDTH = 192
 COHORTS = {"train": blobs(24), "validation": blobs(0), "test": blobs(12, seed=9)}
@@ -44,7 +45,7 @@ def prototyped(
     cohort: Cohort = COHORTS["train"],
 ) -> PrototypeTask:
     """Three classes, of which the blobs are two."""
-    task = ClassificationTask(
+    task = build_classifier(
         "ct-01", MODEL, START, {**COHORTS, "train": cohort}, RECIPE, transfer, 1, 3
     )
     return PrototypeTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
@@ -84,7 +85,14 @@ def test_after_local_training_the_vector_holds_sum_and_count_of_the_embeddings_o
 def test_a_class_with_too_few_images_is_not_told_of() -> None:
     few = Cohort(COHORTS["train"].pixels[:9], COHORTS["train"].labels[:9], "grey")  # five and four
     sums, counts = split_statistics(
-        np.concatenate((START, sum_class_embeddings(MODEL, START, few, min_images=5)))
+        np.concatenate(
+            (
+                START,
+                sum_class_embeddings(
+                    compute_embeddings(uncached(MODEL), START, few), few.labels, 3, min_images=5
+                ),
+            )
+        )
     )
     assert counts.tolist() == [5, 0, 0]
     assert sums[0].any()
@@ -111,7 +119,7 @@ def test_a_message_is_classes_times_width_and_a_count_each() -> None:
 @pytest.mark.parametrize("backbone", BACKBONES)
 def test_the_layout_has_room_for_the_embeddings_of_every_backbone(backbone: str) -> None:
     spec = ModelSpec(backbone)  # type: ignore[arg-type]
-    policy, model = Prototypes(), Model(spec, 4, 1)
+    policy, model = Prototypes(), build_model(spec, 4, 1)
     layout = policy.extra_layout(spec, get_model_layout(spec, 4))
     tap = EmbeddingHook(model)
     with torch.no_grad():

@@ -9,10 +9,11 @@ import pytest
 import torch
 from torch.nn.functional import log_softmax, nll_loss
 
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.interfaces import CurrentData, TrainingDiverged
-from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
-from p2pftl.learning.training import fit_model
+from p2pftl.learning.networks.build import build_model, get_model_layout
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full, Head, Transfer
 from p2pftl.params import Vector
 from p2pftl.strategies.knowledge.policies import (
@@ -24,12 +25,12 @@ from p2pftl.strategies.knowledge.policies import (
     strip_extra_layout,
 )
 from p2pftl.tasks.classification.proxy import ProxyTask
-from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_classifier, fit_model
 
 prepare_torch()
 SPEC = ModelSpec()
-MODEL, NETWORK = Model(SPEC, 2, 1), Model(SPEC, 2, 2)
+MODEL, NETWORK = build_model(SPEC, 2, 1), build_model(SPEC, 2, 2)
 START, FIRST = MODEL.to_vector(), NETWORK.to_vector()
 RECIPE = Recipe(lr=0.05, momentum=0.9, batch=8)
 COHORTS = {"train": blobs(24), "validation": blobs(0), "test": blobs(12, seed=9)}
@@ -38,8 +39,8 @@ COHORTS = {"train": blobs(24), "validation": blobs(0), "test": blobs(12, seed=9)
 def proxied(
     policy: Proxy = Proxy(), transfer: Transfer = Full(), recipe: Recipe = RECIPE
 ) -> ProxyTask:
-    private = ClassificationTask("ct-01", MODEL, START, COHORTS, recipe, transfer, 1, 2)
-    network = NETWORK if policy.backbone is None else Model(policy.proxy_spec(SPEC), 2, 2)
+    private = build_classifier("ct-01", MODEL, START, COHORTS, recipe, transfer, 1, 2)
+    network = NETWORK if policy.backbone is None else build_model(policy.proxy_spec(SPEC), 2, 2)
     first = FIRST if policy.backbone is None else network.to_vector()
     return ProxyTask(private, policy, extend_layout(MODEL.layout, SPEC, policy), network, first)
 
@@ -48,8 +49,8 @@ def halves(vector: Vector) -> tuple[Vector, Vector]:
     return vector[: MODEL.layout.size], vector[MODEL.layout.size :]
 
 
-def trainable(vector: Vector) -> tuple[Model, torch.optim.SGD]:
-    model = Model(SPEC, 2, 1)
+def trainable(vector: Vector) -> tuple[FlatModule, torch.optim.SGD]:
+    model = build_model(SPEC, 2, 1)
     model.load(vector)
     model.set_trainable(model.layout.names)
     return model, torch.optim.SGD(

@@ -12,8 +12,8 @@ from p2pftl.params import Vector
 from p2pftl.strategies.knowledge.policies import extend_layout
 from p2pftl.strategies.knowledge.scaffold import Scaffold, sum_step_lengths
 from p2pftl.tasks.classification.scaffold import ScaffoldTask
-from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_classifier
 from tests.tasks.classification.test_lda import COHORTS, MODEL, SPEC, START
 
 SIZE, NOW = len(START), CurrentData()
@@ -22,7 +22,7 @@ SIZE, NOW = len(START), CurrentData()
 def scaffold(name: str = "ct-01", **recipe: float) -> ScaffoldTask:
     cohorts = {**COHORTS, "train": blobs(24, seed=int(name[-1]))}
     settings = Recipe(batch=24, **{"lr": 0.01, "momentum": 0.0, **recipe})  # type: ignore[arg-type]
-    task = ClassificationTask(name, MODEL, START, cohorts, settings, FixBN(), 1, 3)
+    task = build_classifier(name, MODEL, START, cohorts, settings, FixBN(), 1, 3)
     return ScaffoldTask(task, Scaffold(), extend_layout(MODEL.layout, SPEC, Scaffold()))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from dataclasses import replace
 
 import numpy as np
@@ -10,13 +9,16 @@ import pytest
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.batching import samples_seen
-from p2pftl.learning.config import Backbone, FeatureCache, Recipe
+from p2pftl.learning.config import Backbone, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.networks.models import Model, ModelSpec, get_model_layout, prepare_torch
+from p2pftl.learning.networks.build import build_model, get_model_layout
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import FedBN, Full, Head, Transfer, plan_adaptation
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_classifier
 
 prepare_torch()
 RECIPE = Recipe(lr=0.02, batch=8)
@@ -24,24 +26,24 @@ OWN = {"train": blobs(20), "validation": blobs(6, seed=1), "test": blobs(9, seed
 
 
 @pytest.fixture(scope="module")
-def model() -> Model:
-    return Model(ModelSpec(), 2, 1)
+def model() -> FlatModule:
+    return build_model(ModelSpec(), 2, 1)
 
 
 def task(
-    model: Model, transfer: Transfer, features: CachedFeatures | None = None, **cohorts: Cohort
+    model: FlatModule, transfer: Transfer, features: CachedFeatures | None = None, **cohorts: Cohort
 ) -> ClassificationTask:
-    return ClassificationTask(
+    return build_classifier(
         "ct-01", model, START, {**OWN, **cohorts}, RECIPE, transfer, 7, 2, features
     )
 
 
-START = Model(ModelSpec(), 2, 1).to_vector()
+START = build_model(ModelSpec(), 2, 1).to_vector()
 
 
 @pytest.mark.parametrize("transfer", [Full(), Head()], ids=str)
 def test_a_scene_s_studies_count_as_if_they_were_the_task_s_own(
-    model: Model, transfer: Transfer
+    model: FlatModule, transfer: Transfer
 ) -> None:
     other = {"train": blobs(13, seed=5), "validation": blobs(4, seed=6)}
     scene, moved, own = CurrentData(3, other), task(model, transfer), task(model, transfer, **other)
@@ -59,7 +61,7 @@ def test_a_scene_s_studies_count_as_if_they_were_the_task_s_own(
 
 
 def test_a_scene_that_brings_training_studies_alone_leaves_validation_as_it_is(
-    model: Model,
+    model: FlatModule,
 ) -> None:
     one = task(model, Head())
     assert one.score(START, "validation", CurrentData(1, {"train": blobs(4)}), 0) == one.score(
@@ -73,7 +75,9 @@ def test_a_scene_is_known_by_its_version_not_by_its_images() -> None:
     assert CurrentData(1) != CurrentData(1, adapt=True)
 
 
-def test_features_of_studies_that_are_learnt_from_no_more_leave_the_memory(model: Model) -> None:
+def test_new_studies_are_computed_once_and_change_no_byte(
+    model: FlatModule,
+) -> None:
     features = CachedFeatures(model, FeatureCache())
     kept, computed = task(model, Head(), features), task(model, Head())
     for version in range(1, 6):
@@ -83,13 +87,10 @@ def test_features_of_studies_that_are_learnt_from_no_more_leave_the_memory(model
                 kept.train_locally(START, round, scene, None).vector.tobytes()
                 == computed.train_locally(START, round, scene, None).vector.tobytes()
             )
-        del scene
-        gc.collect()
-    assert features.stats.memory_bytes == 0
-    assert (features.stats.misses, features.stats.hits) == (5, 5)
+    assert features.stats.computed == sum(18 + version % 3 for version in range(1, 6))
 
 
-def test_adapting_trains_normalisation_and_head_alone_and_shares_nothing(model: Model) -> None:
+def test_adapting_trains_normalisation_and_head_alone_and_shares_nothing(model: FlatModule) -> None:
     one, scene = task(model, Full()), CurrentData(1, adapt=True)
     learnt = one.train_locally(START, 0, scene, None)
     layout = model.layout
@@ -123,7 +124,7 @@ def test_a_network_without_normalisation_adapts_its_head(backbone: Backbone) -> 
     )
 
 
-def test_brighter_images_after_a_change_are_learnt_by_adapting(model: Model) -> None:
+def test_brighter_images_after_a_change_are_learnt_by_adapting(model: FlatModule) -> None:
     """A network that knows the task, then a scanner that makes every image brighter: norm and head
     suffice to come back.
     """
@@ -134,7 +135,7 @@ def test_brighter_images_after_a_change_are_learnt_by_adapting(model: Model) -> 
             np.clip(plain.pixels * 0.6 + by, 0, 255).astype(np.uint8), plain.labels, "grey"
         )
 
-    one = ClassificationTask(
+    one = build_classifier(
         "ct-01",
         model,
         START,
@@ -156,11 +157,9 @@ def test_brighter_images_after_a_change_are_learnt_by_adapting(model: Model) -> 
     assert after >= before
 
 
-def test_the_task_fits_by_the_rate_of_the_round(model: Model) -> None:
-    falling = ClassificationTask(
-        "ct-01", model, START, OWN, replace(RECIPE, decay=0.5), Full(), 7, 2
-    )
-    slower = ClassificationTask(
+def test_the_task_fits_by_the_rate_of_the_round(model: FlatModule) -> None:
+    falling = build_classifier("ct-01", model, START, OWN, replace(RECIPE, decay=0.5), Full(), 7, 2)
+    slower = build_classifier(
         "ct-01", model, START, OWN, replace(RECIPE, lr=RECIPE.lr / 4), Full(), 7, 2
     )
     assert (
@@ -171,14 +170,14 @@ def test_the_task_fits_by_the_rate_of_the_round(model: Model) -> None:
 
 def test_a_twin_s_own_patients_are_scored_with_how_frequent_their_classes_are() -> None:
     """Logits that say nothing: the own prior then names the class that the twin sees most."""
-    model = Model(ModelSpec(), 2, 1)
+    model = build_model(ModelSpec(), 2, 1)
     vector = model.to_vector()
     vector[slice(*model.layout.spans[-2])] = 0
     vector[slice(*model.layout.spans[-1])] = 0
     images = blobs(24)
     mostly_ones = np.flatnonzero(images.labels | (np.arange(24) < 6))
     own = replace(images, pixels=images.pixels[mostly_ones], labels=images.labels[mostly_ones])
-    task = ClassificationTask(
+    task = build_classifier(
         "ct-01",
         model,
         vector,

@@ -8,14 +8,14 @@ import numpy as np
 from safetensors.numpy import save_file
 
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.networks.models import Model
+from p2pftl.learning.networks.build import build_model
 from p2pftl.tasks.detection.model import BODY_PREFIX, Detector
 from p2pftl.tasks.detection.policy import Detection
 from p2pftl.tasks.interfaces import DataShape
 
 
 def test_a_detector_starts_from_the_backbone_of_a_source_task(tmp_path: Path) -> None:
-    classifier = Model(ModelSpec("squeezenet1_1"), 2, 5)
+    classifier = build_model(ModelSpec("squeezenet1_1"), 2, 5)
     task = Detection(backbone="squeezenet1_1", channels=8, hidden=16)
     assert task.describe_source_network() == "squeezenet1_1"
     data = DataShape(("clear", "nodule"), 64)

@@ -11,7 +11,7 @@ import pytest
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.networks.models import prepare_torch
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.simulation.event_queue import Envelope

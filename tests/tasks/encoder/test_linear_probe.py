@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pftl.learning.networks.models import prepare_torch
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.rng import make_generator
 from p2pftl.tasks.encoder.config import EncoderSpec
 from p2pftl.tasks.encoder.linear_probe import (

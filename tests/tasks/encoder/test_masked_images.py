@@ -8,7 +8,7 @@ import pytest
 from p2pftl.errors import DataError
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import CurrentData, TrainingDiverged
-from p2pftl.learning.networks.models import prepare_torch
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full
 from p2pftl.rng import make_generator
 from p2pftl.tasks.encoder.config import EncoderSpec, Masking

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pftl.learning.networks.models import prepare_torch
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.tasks.encoder.config import EncoderSpec
 from p2pftl.tasks.encoder.model import (
     UniversalModel,

@@ -8,14 +8,14 @@ import numpy as np
 
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.networks.models import prepare_torch
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full, Transfer
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
-from p2pftl.tasks.classification.task import ClassificationTask
 from p2pftl.tasks.encoder.config import FINE_TUNING_STARTS, LABEL_SHARES, EncoderSpec
 from p2pftl.tasks.encoder.model import UniversalModel
 from p2pftl.tasks.encoder.private_heads import PrivateHeadTask, select_labelled_rows
+from tests.learning.classifiers import build_classifier
 from tests.tasks.encoder.shapes import domain
 
 prepare_torch()
@@ -67,7 +67,7 @@ def test_a_large_head_with_unused_outputs_learns_as_a_small_one() -> None:
             "head.bias": tensors["head.bias"][:2],
         }
     )
-    own = ClassificationTask("ct-01", small, begin, cohorts, RECIPE, Full(), 7, 2).train_locally(
+    own = build_classifier("ct-01", small, begin, cohorts, RECIPE, Full(), 7, 2).train_locally(
         begin, 0, CurrentData(), None
     )
     mine = task(2, Full()).train_locally(START, 0, CurrentData(), None)

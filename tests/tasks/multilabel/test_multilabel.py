@@ -10,11 +10,11 @@ import torch
 from safetensors.torch import save_file
 from torchmetrics.functional.classification import binary_auroc, binary_average_precision
 
-from p2pftl.learning.networks.models import Model, ModelSpec
+from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.networks.build import build_model
 from p2pftl.tasks.interfaces import DataShape
 from p2pftl.tasks.multilabel.metrics import compute_label_metrics
 from p2pftl.tasks.multilabel.policy import Multilabel
-from p2pftl.tasks.network_learner import build_flat_network
 
 NAMES = ("tied", "alike", "unknown", "partly")
 
@@ -63,11 +63,11 @@ def test_unknown_labels_have_no_gradient() -> None:
 
 
 def test_it_can_start_from_a_classifier(tmp_path: Path) -> None:
-    classifier = Model(ModelSpec(), 2, 1)
+    classifier = build_model(ModelSpec(), 2, 1)
     state = {name: part.contiguous() for name, part in classifier.module.state_dict().items()}
     save_file(state, tmp_path / "first.safetensors")
     spec = ModelSpec(weights=str(tmp_path / "first.safetensors"))
-    network = build_flat_network(Multilabel(), DataShape(NAMES, 32, spec), 2)
+    network = Multilabel().build_inference_network(DataShape(NAMES, 32, spec), 2)
     found, source = (item.layout.unflatten(item.to_vector()) for item in (network, classifier))
     assert found["head.weight"].shape == (4, 192)
     assert all(np.array_equal(found[name], source[name]) for name in found if "head" not in name)

@@ -5,20 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
 
 from p2pftl.learning.config import Backbone, Compute, FeatureCache, ModelSpec, Recipe
-from p2pftl.learning.head_cache import HeadCache
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.transfer import Head
 from p2pftl.tasks.interfaces import DataShape, TwinSetup
-from p2pftl.tasks.network_learner import NetworkLearner, build_learner
+from p2pftl.tasks.network_learner import NetworkLearner, list_learner_fields
 from p2pftl.tasks.regression.policy import Regression
 from tests.learning.blobs import blobs
+from tests.learning.classifiers import flatten_module
 
 NOW = CurrentData()
 
@@ -39,7 +37,7 @@ def build_regression(backbone: Backbone, settings: FeatureCache) -> NetworkLearn
         make_once=lambda _, make: make(),
         feature_cache=settings,
     )
-    return build_learner(Regression(0.0, 1.0), setup)
+    return NetworkLearner(**list_learner_fields(Regression(0.0, 1.0), setup))
 
 
 @pytest.mark.parametrize("backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
@@ -47,21 +45,16 @@ def test_the_body_sees_each_image_once_and_no_bit_changes(backbone: Backbone) ->
     task = build_regression(backbone, FeatureCache())
     vector = task.train_locally(task.start, 0, NOW, None).vector
     scores = task.score(vector, "train", NOW, 0)
-    assert task.head_cache is not None
-    assert (task.head_cache.store.stats.misses, task.head_cache.store.stats.hits) == (10, 20)
+    assert task.cache.stats.computed == 10
     uncached = build_regression(backbone, FeatureCache(cache=False))
     assert uncached.train_locally(task.start, 0, NOW, None).vector.tobytes() == vector.tobytes()
     assert uncached.score(vector, "train", NOW, 0) == scores
-    whole = replace(task, head_cache=None)
-    np.testing.assert_allclose(
-        whole.train_locally(task.start, 0, NOW, None).vector, vector, atol=1e-6
-    )
 
 
 def test_features_of_another_body_are_not_used() -> None:
     task = build_regression("compact", FeatureCache())
     task.score(task.start, "train", NOW, 0)
-    expected = replace(task, head_cache=None).score(2 * task.start, "train", NOW, 0)
+    expected = replace(task, features=None).score(2 * task.start, "train", NOW, 0)
     assert task.score(2 * task.start, "train", NOW, 0) == pytest.approx(expected, rel=1e-4)
 
 
@@ -90,6 +83,5 @@ def test_only_a_network_that_ends_in_its_head_is_split(
     end: Callable[[Ending, Tensor], Tensor], splits: bool
 ) -> None:
     example = torch.zeros(2, 4)
-    cache = HeadCache(FlatModule(Ending(end), [example]), example, FeatureCache())
-    assert cache.prepare(["head.weight"]) == splits
-    assert not cache.prepare(["body.weight", "head.weight"])
+    network = flatten_module(Ending(end), example)
+    assert [network.nearest_cut(depth) for depth in (0, 1)] == [0, splits]

@@ -1,0 +1,247 @@
+"""Build the network that the section `model` names, try it, and wrap it as a `FlatModule`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec
+from p2pftl.learning.networks.backbones import build_empty_backbone, build_seeded_backbone
+from p2pftl.learning.networks.custom_model import (
+    build_custom_module,
+    choose_normalisation,
+    describe_input,
+    explain_errors,
+)
+from p2pftl.learning.networks.deep_supervision import choose_outputs
+from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
+from p2pftl.learning.networks.inputs import Normalise
+from p2pftl.learning.networks.precision import resolve_compute
+from p2pftl.learning.networks.structure import (
+    GroupedNetwork,
+    SelectOutputs,
+    Structure,
+    iterate_tensors,
+    read_structure,
+    trace_structure,
+)
+from p2pftl.learning.networks.trial import find_tail, try_step
+from p2pftl.learning.networks.weights import load_module_weights
+from p2pftl.params import ParameterLayout
+from p2pftl.rng import derive_seed
+
+
+def build_model(
+    spec: ModelSpec, classes: int, seed: int, compute: Compute = CPU_FP32
+) -> FlatModule:
+    """Return a classifier: logits [B, classes] for grey images [B, 1, ...] in [0, 1].
+
+    Its initial values depend on `seed` and `spec.weights` alone.
+
+    Raises:
+        ScenarioError: E127 for unusable weights, E138 without a GPU, E118, E126, E139 or E140 for a
+            network that cannot be built or used
+    """
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(derive_seed(seed, "init"))
+        example = torch.zeros(2, *spec.get_input_shape(spec.image_size))
+        builder = NetworkBuilder(spec, example, compute)
+        if not isinstance(spec, CustomModelSpec):
+            return builder.wrap(build_seeded_backbone(spec, classes, seed))
+        choose = partial(_choose_logits, spec, classes)
+        return builder.build_custom(classes, choose, "data.size is the side of an image")
+
+
+def get_model_layout(spec: ModelSpec, classes: int) -> ParameterLayout:
+    """Return the parameter layout of a built-in network, without computing or reading values."""
+    return read_structure(build_empty_backbone(spec, classes)).layout
+
+
+def describe_normalisation(network: FlatModule) -> dict[str, list[float]]:
+    """Return `mean` and `std` per channel of a network's input; empty if it normalises itself."""
+    parts = nn.ModuleList([network.preprocess or nn.Identity(), network.module]).modules()
+    return next((part.describe() for part in parts if isinstance(part, Normalise)), {})
+
+
+@dataclass(frozen=True)
+class NetworkBuilder:
+    """Makes any module the network of a run. It draws from torch's random state.
+
+    Attributes:
+        spec: the section `model`
+        example: an input with two samples, from 0 to 1
+    """
+
+    spec: ModelSpec
+    example: Tensor
+    compute: Compute = CPU_FP32
+
+    def build_for_task(self, answer: Tensor) -> FlatModule:
+        """Return the network of `spec` for a task with outputs of its own, such as masks.
+
+        Of several outputs that fit, the others help to train it, see `deep_supervision`.
+
+        Args:
+            answer: what the task's own network returns for the example
+
+        Raises:
+            ScenarioError: as `build_model`, also if it returns something else
+        """
+        assert isinstance(self.spec, CustomModelSpec)
+        choose = partial(_choose_answers, self.spec, answer)
+        return self.build_custom(answer.shape[1], choose, "larger or other sides may suit it")
+
+    def build_custom(
+        self, outputs: int, choose: Callable[[nn.Module, Tensor], SelectOutputs], advice: str
+    ) -> FlatModule:
+        """Return a network of one's own, which gets its images normalised.
+
+        Args:
+            choose: checks the outputs of the module for an input, and returns what selects them
+            advice: how to fix a failing forward pass
+        """
+        assert isinstance(self.spec, CustomModelSpec)
+        with explain_errors(self.spec, "correct the error"):
+            module = build_custom_module(self.spec, outputs).float()
+        normalise = choose_normalisation(self.spec, module)
+        noise = replace(self, example=torch.rand(self.example.shape, generator=torch.Generator()))
+        inputs = normalise(noise.example)
+        with explain_errors(self.spec, describe_input(module, inputs, advice)):
+            module.eval()
+            with torch.no_grad():
+                select = choose(module, inputs)
+            return noise.wrap(module, normalise, select)
+
+    def wrap(
+        self,
+        module: nn.Module,
+        preprocess: nn.Module | None = None,
+        select: SelectOutputs | None = None,
+        name: str = "",
+    ) -> FlatModule:
+        """Load `spec.weights` into a module and wrap it; see `FlatModule` for the arguments.
+
+        Args:
+            name: what an error calls the network; by default its backbone
+
+        Raises:
+            ScenarioError: E118, E127 or E138
+            Exception: whatever a forward or a backward pass raises
+        """
+        compute = resolve_compute(self.compute, self.spec.backbone)
+        structure = self._find_structure(module.float(), preprocess, select)
+        if self.spec.weights is not None:
+            load_module_weights(module, structure.layout, self.spec, name)
+        network = FlatModule(module, structure, compute, preprocess, select)
+        if isinstance(module, GroupedNetwork):
+            return network
+        if compute.precision == "bf16":
+            _keep_in_32_bits(network.head, network.device)
+        try:
+            try_step(network, self.example)
+        except RuntimeError:
+            if not network.layout.channels_last:
+                raise
+            # `view` cannot flatten channels-last features.
+            structure = replace(structure, layout=replace(structure.layout, channels_last=False))
+            network = FlatModule(module, structure, compute, preprocess, select)
+            try_step(network, self.example)
+        network.tail = find_tail(network, self.example)
+        return network
+
+    def _find_structure(
+        self, module: nn.Module, preprocess: nn.Module | None, select: SelectOutputs | None
+    ) -> Structure:
+        if isinstance(module, GroupedNetwork):
+            return read_structure(module)
+        inputs = self.example if preprocess is None else preprocess(self.example)
+        layers = self.spec.layers if isinstance(self.spec, CustomModelSpec) else ()
+        return trace_structure(module, inputs, layers, select or (lambda outputs: outputs))
+
+
+def _choose_logits(
+    spec: CustomModelSpec, classes: int, module: nn.Module, inputs: Tensor
+) -> SelectOutputs:
+    """Return what selects the logits [B, classes] among the outputs of a classifier.
+
+    Raises:
+        ScenarioError: E140 if it returns none, or several outputs and `spec` chooses none
+    """
+
+    def select(outputs: Any) -> Any:
+        # A network that returns several in training only (inception_v3) has the logits first.
+        if isinstance(outputs, Tensor) or spec.output is None:
+            return next(iter(iterate_tensors(outputs)))
+        return outputs[spec.output]
+
+    outputs = module(inputs)
+    if not isinstance(outputs, Tensor) and spec.output is None:
+        first = next(iter(outputs)) if isinstance(outputs, Mapping) else 0
+        raise ScenarioError(
+            codes.USER_CODE_FAILED,
+            f"returns several outputs: {_list_shapes(outputs)}",
+            fix=f"choose the one with the scores of the classes, for example output: {first}",
+        )
+    shape, expected = list(select(outputs).shape), [len(inputs), classes]
+    if shape != expected:
+        raise ScenarioError(
+            codes.USER_CODE_FAILED,
+            f"returns {shape} for {len(inputs)} images, but the data have {classes} classes, so it"
+            f" must be {expected}",
+            fix=f"give the network {classes} outputs",
+        )
+    return select
+
+
+def _choose_answers(
+    spec: CustomModelSpec, answer: Tensor, module: nn.Module, inputs: Tensor
+) -> SelectOutputs:
+    """Return what selects the outputs that are like `answer`; all of them in training.
+
+    Raises:
+        ScenarioError: E140 if there is none
+    """
+
+    def select(outputs: object) -> object:
+        found = choose_outputs(outputs, answer, spec.output)
+        return (found if module.training else found[0]) if found else outputs
+
+    output = select(module(inputs))
+    if not isinstance(output, Tensor) or output.shape != answer.shape:
+        fix = f"give the network {answer.shape[1]} outputs"
+        if isinstance(output, Tensor) and output.dim() != answer.dim():
+            whole = "the whole image" if answer.dim() == 2 else "each pixel"
+            fix = f"choose a network that answers for {whole}"
+        raise ScenarioError(
+            codes.USER_CODE_FAILED,
+            f"returns {_list_shapes(output) or type(output).__name__} for images"
+            f" {list(inputs.shape)}, but the task needs {list(answer.shape)}",
+            fix=fix,
+        )
+    return select
+
+
+def _list_shapes(outputs: object) -> str:
+    return ", ".join(str(list(part.shape)) for part in iterate_tensors(outputs))
+
+
+def _keep_in_32_bits(head: nn.Module, device: torch.device) -> None:
+    """Let a module compute in float32 also under autocast.
+
+    Logits with 8 bits would tie, and spoil the AUROC.
+    """
+    forward = head.forward
+
+    def forward_in_32_bits(*inputs: Any, **options: Any) -> Any:
+        inputs = tuple(part.float() if isinstance(part, Tensor) else part for part in inputs)
+        with torch.autocast(device.type, enabled=False):
+            return forward(*inputs, **options)
+
+    head.forward = forward_in_32_bits

@@ -1,0 +1,37 @@
+"""Layers that turn images from 0 to 1 into the input of a network."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+IMAGENET_MEAN = (0.485, 0.456, 0.406)
+IMAGENET_STD = (0.229, 0.224, 0.225)
+GREY_MEAN, GREY_STD = 0.5, 0.35
+
+
+class Normalise(nn.Module):
+    """(images - mean) / std; a grey image is repeated to as many channels as they have."""
+
+    mean: Tensor
+    std: Tensor
+
+    def __init__(self, mean: Sequence[float], std: Sequence[float]) -> None:
+        super().__init__()
+        channels = max(len(mean), len(std))
+        for name, values in (("mean", mean), ("std", std)):
+            tensor = torch.tensor(values, dtype=torch.float32, device="cpu")
+            self.register_buffer(name, tensor.expand(channels).clone(), persistent=False)
+
+    def forward(self, images: Tensor) -> Tensor:
+        shape = (-1, *[1] * (images.dim() - 2))
+        return (images - self.mean.view(shape)) / self.std.view(shape)
+
+    def describe(self) -> dict[str, list[float]]:
+        """Return `mean` and `std` per channel."""
+        return {
+            name: [round(value, 7) for value in values.tolist()]
+            for name, values in self.named_buffers()
+        }

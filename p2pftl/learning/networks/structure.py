@@ -1,0 +1,348 @@
+"""Find the layer groups of a network, and the layout of its parameters.
+
+A `GroupedNetwork` declares them. For any other module they follow from a trial pass.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.params import ParameterLayout, TensorKind
+
+MAX_GROUPS = 6
+"""Most layer groups that a network is divided into by itself."""
+BATCH_NORMS = (
+    nn.BatchNorm1d,
+    nn.BatchNorm2d,
+    nn.BatchNorm3d,
+    nn.SyncBatchNorm,
+    nn.LazyBatchNorm1d,
+    nn.LazyBatchNorm2d,
+    nn.LazyBatchNorm3d,
+)
+CONVOLUTIONS = (
+    nn.Conv1d,
+    nn.Conv2d,
+    nn.Conv3d,
+    nn.ConvTranspose1d,
+    nn.ConvTranspose2d,
+    nn.ConvTranspose3d,
+)
+_KIND_ORDER: tuple[TensorKind, ...] = ("weight", "norm", "statistic")
+
+
+SelectOutputs = Callable[[object], object]
+"""Return those of a network's outputs that the task uses."""
+
+
+class GroupedNetwork(nn.Module):
+    """A network that declares its layer groups, and can be run in parts.
+
+    Attributes:
+        groups: prefixes of the names in each layer group, input first, head last; the longest
+            prefix of a name decides
+    """
+
+    groups: tuple[tuple[str, ...], ...]
+
+    def forward(self, images: Tensor) -> Tensor:
+        return self.forward_groups(images, 0, len(self.groups))
+
+    def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
+        """Run the layer groups start..stop-1; both must be cuts, see `nearest_cut`."""
+        raise NotImplementedError
+
+    def nearest_cut(self, depth: int) -> int:
+        """Return the largest number of layer groups up to `depth` that can be run alone."""
+        return depth
+
+
+@dataclass(frozen=True)
+class Structure:
+    """The layer groups of a network, and the tensors that training can change.
+
+    Attributes:
+        groups: module path -> its layer group, in the order of use; empty for a network that
+            sets its training mode itself
+        head: path of the module that the last layer group begins with
+        counters: names of the integer buffers that a forward pass changes
+        fixed_modes: module path -> the training mode that the network's own `train()` keeps it in
+    """
+
+    layout: ParameterLayout
+    groups: Mapping[str, int] = field(default_factory=dict)
+    head: str = ""
+    counters: tuple[str, ...] = ()
+    fixed_modes: Mapping[str, bool] = field(default_factory=dict)
+
+
+def read_structure(
+    network: GroupedNetwork, norms: tuple[type[nn.Module], ...] = BATCH_NORMS
+) -> Structure:
+    """Return the structure that a network declares; it may be on the meta device.
+
+    Args:
+        norms: the layers whose parameters are of the kind "norm"
+    """
+    prefixes = {prefix: group for group, names in enumerate(network.groups) for prefix in names}
+
+    def find_group(name: str) -> int:
+        while name and name not in prefixes:
+            name = name.rpartition(".")[0]
+        return prefixes.get(name, 0)
+
+    kinds = _list_kinds(network, frozenset(), {}, norms)
+    names = sorted((name for name in network.state_dict() if name in kinds), key=find_group)
+    groups = {path: find_group(path) for path, _ in network.named_modules()}
+    layout = _make_layout(network, {name: (kinds[name], find_group(name)) for name in names})
+    return Structure(layout, groups, network.groups[-1][0])
+
+
+def trace_structure(
+    module: nn.Module, example: Tensor, layers: Sequence[str], select: SelectOutputs
+) -> Structure:
+    """Return the structure of any module, from a forward and a backward pass.
+
+    Args:
+        example: input with at least two samples, on the CPU
+        layers: names of the modules that the layer groups begin with, input first; the last is the
+            head. Empty: at most `MAX_GROUPS` of about the same number of layers, and the head is
+            the last layer that gets a gradient.
+
+    Raises:
+        ScenarioError: E118 if `layers` does not fit, or the network cannot be trained this way
+        Exception: whatever a forward or a backward pass raises
+    """
+    trace = _trace_module(module, example, select)
+    kinds = _list_kinds(module, trace.changed, trace.fixed_modes, BATCH_NORMS)
+    cuts = _cut_layers(module, trace, layers)
+    positions = {name: trace.positions[name.rpartition(".")[0]] for name in kinds}
+    groups = {name: bisect_right(cuts, position) for name, position in positions.items()}
+    if not any(groups[name] == len(cuts) for name in trace.reached):
+        raise ScenarioError(
+            codes.OUT_OF_RANGE,
+            "the head gets no gradient: the output does not depend on a parameter of it",
+            fix="end `layers` with the module that computes the output"
+            if layers
+            else "do not detach the output, and let its last layer require gradients",
+        )
+    # Weights before norms: whatever a policy shares is then a few stretches of the vector.
+    names = sorted(
+        kinds, key=lambda name: (groups[name], _KIND_ORDER.index(kinds[name]), positions[name])
+    )
+    paths = sorted(trace.positions, key=trace.positions.__getitem__)
+    return Structure(
+        _make_layout(module, {name: (kinds[name], groups[name]) for name in names}),
+        {path: bisect_right(cuts, trace.positions[path]) for path in paths},
+        next(path for path in paths if trace.positions[path] == [0, *cuts][-1]),
+        tuple(sorted(trace.changed - kinds.keys())),
+        trace.fixed_modes,
+    )
+
+
+def list_used_modules(module: nn.Module, run: Callable[[], object]) -> list[str]:
+    """Return the paths of the modules that `run` calls, in the order of their first use."""
+    used: dict[str, None] = {}
+
+    def record(path: str, *_: object) -> None:
+        used.setdefault(path)
+
+    hooks = [
+        part.register_forward_pre_hook(partial(record, path))
+        for path, part in module.named_modules()
+    ]
+    try:
+        run()
+    finally:
+        for hook in hooks:
+            hook.remove()
+    return list(used)
+
+
+def iterate_tensors(outputs: object) -> Iterable[Tensor]:
+    """Yield the tensors in the output of a network: one, or a tuple, list or mapping of them."""
+    if isinstance(outputs, Tensor):
+        yield outputs
+    elif isinstance(outputs, Mapping):
+        for part in outputs.values():
+            yield from iterate_tensors(part)
+    elif isinstance(outputs, tuple | list):
+        for part in outputs:
+            yield from iterate_tensors(part)
+
+
+def sum_outputs(outputs: object) -> Tensor:
+    """Return a scalar that depends on all outputs of a network, as a stand-in for a loss."""
+    return torch.stack([part.float().mean() for part in iterate_tensors(outputs)]).sum()
+
+
+@dataclass(frozen=True)
+class _Trace:
+    """Result of one forward and backward pass in training mode.
+
+    Attributes:
+        positions: module path -> position of its first use; a module that is never called has that
+            of its parent
+        changed: names of the buffers that it changes
+        reached: names of the parameters that get a gradient
+    """
+
+    positions: Mapping[str, int]
+    changed: frozenset[str]
+    reached: frozenset[str]
+    fixed_modes: Mapping[str, bool]
+
+
+def _trace_module(module: nn.Module, example: Tensor, select: SelectOutputs) -> _Trace:
+    module.eval()
+    modes = {path: True for path, part in module.named_modules() if part.training}
+    with torch.no_grad():
+        module(example)  # gives the parameters of lazy modules their shapes
+    before = {name: (buffer, buffer.clone()) for name, buffer in module.named_buffers()}
+    module.train()
+    modes |= {path: False for path, part in module.named_modules() if not part.training}
+    losses: list[Tensor] = []
+    with torch.enable_grad():
+        used = list_used_modules(
+            module, lambda: losses.append(sum_outputs(select(module(example))))
+        )
+    reached = _list_reached_parameters(module, losses[0])
+    uses = {path: position for position, path in enumerate(used)}
+    positions: dict[str, int] = {}
+    for path, _ in module.named_modules():  # parents come first
+        positions[path] = uses.get(path, positions.get(path.rpartition(".")[0], 0))
+    return _Trace(positions, _restore_buffers(module, before), reached, modes)
+
+
+def _list_reached_parameters(module: nn.Module, loss: Tensor) -> frozenset[str]:
+    trained = {name: part for name, part in module.named_parameters() if part.requires_grad}
+    if not (trained and loss.requires_grad):
+        return frozenset()
+    gradients = torch.autograd.grad(loss, list(trained.values()), allow_unused=True)
+    return frozenset(
+        name for name, gradient in zip(trained, gradients, strict=True) if gradient is not None
+    )
+
+
+@torch.no_grad()
+def _restore_buffers(
+    module: nn.Module, before: Mapping[str, tuple[Tensor, Tensor]]
+) -> frozenset[str]:
+    """Give the buffers their earlier values, and return the names of those that had changed."""
+    changed = set()
+    for name, buffer in module.named_buffers():
+        same_object, value = before.get(name, (None, buffer))
+        if buffer is not same_object:
+            raise ScenarioError(
+                codes.OUT_OF_RANGE,
+                f"the forward pass replaces the buffer {name}",
+                fix=f"change it in place: self.{name}.copy_(...)",
+            )
+        if not torch.equal(buffer, value):
+            changed.add(name)
+            buffer.copy_(value)
+    return frozenset(changed)
+
+
+def _cut_layers(module: nn.Module, trace: _Trace, layers: Sequence[str]) -> list[int]:
+    """Return the positions at which layer groups 1, 2, ... begin.
+
+    Raises:
+        ScenarioError: E118 if the names in `layers` do not fit
+    """
+    positions = trace.positions
+    if layers:
+        for name in layers:
+            if name not in positions:
+                names = [path for path, _ in module.named_children()]
+                raise ScenarioError(
+                    codes.OUT_OF_RANGE,
+                    f"layers: no module {name} in the network",
+                    fix=suggest_name(name, names),
+                )
+        order = sorted(layers, key=positions.__getitem__)
+        cuts = [positions[name] for name in order]
+        if order != list(layers) or len(set(cuts)) < len(cuts):
+            raise ScenarioError(
+                codes.OUT_OF_RANGE,
+                "layers: not in the order in which the forward pass uses them",
+                fix=f"write [{', '.join(order)}]",
+            )
+        return cuts[1:]
+    # A module without weights of two or more dimensions, such as a norm, follows the one before.
+    weights = {
+        name: positions[name.rpartition(".")[0]]
+        for name, parameter in module.named_parameters()
+        if parameter.dim() > 1 and parameter.requires_grad
+    }
+    head = max((weights[name] for name in weights.keys() & trace.reached), default=0)
+    body = sorted({position for position in weights.values() if position < head})
+    count = min(len(body), MAX_GROUPS - 1)
+    return [body[group * len(body) // count] for group in range(1, count)] + [head] * bool(body)
+
+
+def _list_kinds(
+    module: nn.Module,
+    changed: frozenset[str],
+    fixed_modes: Mapping[str, bool],
+    norm_classes: tuple[type[nn.Module], ...],
+) -> dict[str, TensorKind]:
+    """Return the kind of each tensor that training can change.
+
+    Args:
+        changed: names of the buffers that a forward pass changes
+    """
+    norms = {path for path, part in module.named_modules() if isinstance(part, norm_classes)}
+    kinds: dict[str, TensorKind] = {}
+    for name, parameter in module.named_parameters():
+        if parameter.requires_grad:
+            if parameter.is_complex():
+                raise ScenarioError(
+                    codes.OUT_OF_RANGE,
+                    f"the parameter {name} has complex numbers",
+                    fix="keep it as real ones, and use torch.view_as_complex in the forward pass",
+                )
+            kinds[name] = "norm" if name.rpartition(".")[0] in norms else "weight"
+    if not kinds:
+        raise ScenarioError(codes.OUT_OF_RANGE, "the network has no parameters to train")
+    for name, buffer in module.named_buffers():
+        path = name.rpartition(".")[0]
+        varies = name in changed or (path in norms and fixed_modes.get(path, True))
+        if varies and buffer.is_floating_point():
+            kinds[name] = "statistic"
+    return kinds
+
+
+def _make_layout(
+    module: nn.Module, entries: Mapping[str, tuple[TensorKind, int]]
+) -> ParameterLayout:
+    """Return the layout of tensors, which are given in order with their kind and layer group."""
+    tensors = dict(module.named_parameters()) | dict(module.named_buffers())
+    return ParameterLayout(
+        names=tuple(entries),
+        shapes=tuple(tuple(tensors[name].shape) for name in entries),
+        kinds=tuple(kind for kind, _ in entries.values()),
+        groups=tuple(group for _, group in entries.values()),
+        channels_last=not any(map(_breaks_channels_last, module.modules())),
+    )
+
+
+def _breaks_channels_last(module: nn.Module) -> bool:
+    """Return whether oneDNN computes wrong gradients for a layer with channels-last images.
+
+    For a 1x1 convolution with a stride and few input channels it writes past the end of its memory,
+    so that the process may crash (github.com/uxlfoundation/oneDNN/issues/6035).
+    """
+    return (
+        isinstance(module, CONVOLUTIONS)
+        and max(module.kernel_size) == 1 < max(module.stride)
+        and module.in_channels // module.groups < 16
+    )

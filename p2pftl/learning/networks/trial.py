@@ -1,0 +1,122 @@
+"""Try a network on noise before a run, to find out what can be done with it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor, nn
+
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.structure import GroupedNetwork, iterate_tensors, sum_outputs
+
+_RESHAPING = (nn.Flatten, nn.Unflatten, nn.Identity, nn.AdaptiveAvgPool2d)
+
+
+@torch.enable_grad()
+def try_step(network: FlatModule, example: Tensor) -> None:
+    """Run a forward and a backward pass in training mode, and undo what they change."""
+    vector = network.to_vector()
+    network.set_trainable(network.layout.names)
+    try:
+        sum_outputs(network(example)).backward()  # type: ignore[no-untyped-call]
+    finally:
+        network.load(vector)
+        network.grad.zero_()
+        network.freeze()
+
+
+@torch.no_grad()
+def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
+    """Return the head and the layers behind it if they can be run apart from the body, else None.
+
+    They can if the answer is a vector that they alone compute, if the features of a sample do not
+    depend on its batch, and if training the head adds no dropout before it, and no outputs.
+    """
+    tail, layout = _list_tail(network), network.layout
+    head_names = layout.names_in_groups(layout.depth - 1)
+    in_tail = {id(parameter) for parameter in tail.parameters()}
+    if not example.is_floating_point() or any(
+        id(network.parameters.get(name)) not in in_tail for name in head_names
+    ):
+        return None
+    noise = draw_noise(example)
+    with torch.random.fork_rng(devices=[]):
+        random_state = torch.get_rng_state()
+        network.set_trainable(head_names)
+        in_training = _trace_tail(network, tail, noise)
+        draws = not torch.equal(random_state, torch.get_rng_state())
+    network.freeze()
+    frozen = _trace_tail(network, tail, noise)
+    if draws or any(len(tensors) != 1 for tensors in (*in_training, *frozen)):
+        return None
+    (features,), _, (output,) = frozen
+    splits = (
+        output.dim() <= 2
+        and len(features) == len(noise)
+        and torch.equal(_trace_tail(network, tail, noise[[0, 0]])[0][0][0], features[0])
+        and torch.equal(in_training[2][0], output)
+        and torch.equal(tail(features.clone()).flatten(), output.flatten())
+        and _is_last_step(tail[-1], lambda: network(noise))
+    )
+    if splits and tail(features).shape != output.shape:
+        tail.extend([nn.Flatten(0), nn.Unflatten(0, (-1, *output.shape[1:]))])
+    return tail if splits else None
+
+
+def has_embeddings(network: FlatModule) -> bool:
+    """Return whether the head is one linear layer, and the output of the network is its output."""
+    if isinstance(network.module, GroupedNetwork):
+        return True
+    layers = [part for part in network.tail or () if not isinstance(part, _RESHAPING)]
+    layout = network.layout
+    return (
+        len(layers) == 1
+        and isinstance(layers[0], nn.Linear | nn.Conv2d)
+        and len(layout.names_in_groups(layout.depth - 1)) == 2  # weight and bias
+    )
+
+
+def draw_noise(like: Tensor) -> Tensor:
+    """Return uniform noise from 0 to 1, always the same for one shape."""
+    return torch.rand(like.shape, generator=torch.Generator().manual_seed(0))
+
+
+def _is_last_step(layer: nn.Module, run_network: Callable[[], Tensor]) -> bool:
+    """Return whether the output of a network is that of `layer`, except for its shape.
+
+    The layer is made to answer extreme values: a ReLU or a limit may leave ordinary ones alone.
+    """
+    with layer.register_forward_hook(lambda _, __, output: _make_extreme(output)):
+        (output,) = iterate_tensors(run_network())
+    return torch.equal(output, _make_extreme(output))
+
+
+def _make_extreme(like: Tensor) -> Tensor:
+    values = torch.linspace(-1e6, 1e6, like.numel()).bfloat16()  # equal in either precision
+    return values.to(like).view(like.shape)
+
+
+def _list_tail(network: FlatModule) -> nn.Sequential:
+    """Return the head and, in a sequence, the layers behind it."""
+    for parent in network.module.modules():
+        layers = list(parent) if isinstance(parent, nn.Sequential) else []
+        if network.head in layers:
+            return nn.Sequential(*layers[layers.index(network.head) :])
+    return nn.Sequential(network.head)
+
+
+def _trace_tail(
+    network: FlatModule, tail: nn.Sequential, inputs: Tensor
+) -> tuple[list[Tensor], list[Tensor], list[Tensor]]:
+    """Run the network; return the inputs and the outputs of its tail, and its own outputs."""
+    before: list[Tensor] = []
+    after: list[Tensor] = []
+    with (
+        tail[0].register_forward_pre_hook(
+            lambda _, given: before.extend(part.clone() for part in iterate_tensors(given))
+        ),
+        tail[-1].register_forward_hook(lambda _, __, output: after.extend(iterate_tensors(output))),
+    ):
+        outputs = network(inputs)
+    return before, after, list(iterate_tensors(outputs))
