@@ -5,27 +5,27 @@ See Abadi et al. 2016, and ProxyFL (Kalra et al. 2023).
 
 from __future__ import annotations
 
-import numpy as np
+from dataclasses import dataclass
+from typing import Any
+
 import torch
 from torch import Tensor
-from torch.nn.functional import cross_entropy
 
-from p2pftl.learning.augmentation import augment_images
 from p2pftl.learning.distillation.interfaces import Student
 from p2pftl.learning.distillation.losses import PeerModel, compute_kl_loss
 from p2pftl.learning.interfaces import Batch
+from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining, drop_statistics
+from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy
+from p2pftl.learning.training_loop import Objective, RowIndices
+from p2pftl.learning.transfer import Full, Phase
 from p2pftl.params import Vector
-from p2pftl.rng import make_generator
 
 
 class DPSGDPeerModel(PeerModel):
-    """The proxy of ProxyFL, trained with steps of its own.
+    """The proxy of ProxyFL: one step of `PrivateTraining` for each step of the private model.
 
-    In each step every image is in the batch with the same probability, independently of the others.
-    The gradient of each image over all trained parameters is clipped to the length `clip`, normal
-    noise of standard deviation noise x clip is added to their sum, and the result is divided by the
-    expected number of images. An empty batch is noise alone. Neither model may use batch
-    statistics, because they would mix images.
+    It draws batches of its own, and the protected unit is the image. The private model must not
+    use batch statistics.
     """
 
     def __init__(
@@ -42,41 +42,61 @@ class DPSGDPeerModel(PeerModel):
         super().__init__(
             student, vector, (share, share), keep_peer=False, ce_weights=(1 - share, 1 - share)
         )
-        self.private_model, self.proxy, self.key = student.model, student.peer_model, student.key
-        self.noise, self.clip, self.steps = noise, clip, 0
+        self._private = student.make_objective(student.model)
+        images = len(self.objective)
+        mechanism = GaussianMechanism(
+            Privacy(noise=noise, clip=clip, unit="image"),
+            units=tuple((row,) for row in range(images)),
+            sampling_rate=min(1.0, self.recipe.batch / images),
+            noise=noise,
+        )
+        objective = _ProxyObjective(self.objective, self._private, share)
+        source = NoiseSource(student.key)
+        self._training = PrivateTraining(
+            self.network, objective, self.recipe, Full(), student.key, mechanism, source
+        )
+
+    def adapt_phase(self, phase: Phase) -> Phase:
+        return drop_statistics(super().adapt_phase(phase), self.network)
+
+    def begin_phase(self, phase: Phase) -> None:
+        super().begin_phase(phase)
+        self._private.begin_phase(phase, 0)
+        self._steps = self._training.iterate_steps(
+            self.adapt_phase(phase), self.optimizer, self.network.parameters
+        )
 
     def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
         with torch.no_grad():
-            peer_logits = self.proxy.forward_from(batch.inputs, batch.depth)
-        self._step()
-        kl_loss = compute_kl_loss(peer_logits, logits)
-        return self.ce_weights[0] * loss + self.kl_weights[0] * kl_loss
+            peer_logits = self.objective.compute_outputs(batch)
+        next(self._steps)
+        return self.ce_weights[0] * loss + self.kl_weights[0] * compute_kl_loss(peer_logits, logits)
 
-    def _step(self) -> None:
-        cohort, recipe, gradient = self.cohort, self.recipe, self.network.grad
-        seed, twin, round = self.key
-        generator = make_generator(seed, "noisy", twin, round, self.steps)
-        self.steps += 1
-        rate = min(1.0, recipe.batch / len(cohort))
-        rows = np.flatnonzero(generator.random(len(cohort)) < rate)
-        images = augment_images(cohort.images(rows), recipe, generator)
-        total = torch.zeros_like(gradient)
-        for image, label in zip(images, cohort.labels[rows], strict=True):
-            total += self._clipped_gradient(
-                torch.from_numpy(image[None]), torch.tensor([label], device=gradient.device)
-            )
-        noise = torch.from_numpy(generator.standard_normal(len(total), np.float32)).to(total)
-        gradient.copy_((total + self.noise * self.clip * noise) / (rate * len(cohort)))
-        self.optimizer.step()
 
-    def _clipped_gradient(self, image: Tensor, label: Tensor) -> Tensor:
-        """Return the gradient of one image, scaled to a length of at most `clip`."""
-        gradient = self.network.grad
-        gradient.zero_()
-        logits = self.proxy(image)
+@dataclass
+class _ProxyObjective(Objective):
+    """The task's loss of the proxy, plus `share` of its distance from the private model."""
+
+    proxy: Objective
+    private: Objective
+    share: float
+
+    def __len__(self) -> int:
+        return len(self.proxy)
+
+    def begin_epoch(self, epoch: int) -> None:
+        self.proxy.begin_epoch(epoch)
+
+    def make_batch(self, rows: RowIndices, step: int) -> Batch:
+        return self.proxy.make_batch(rows, step)
+
+    def compute_outputs(self, batch: Batch) -> Tensor:
+        """Return the logits of the proxy and of the private model, [2, B, classes]."""
         with torch.no_grad():
-            private_logits = self.private_model(image)
-        ce_loss = self.ce_weights[1] * cross_entropy(logits, label)
-        loss = ce_loss + self.kl_weights[1] * compute_kl_loss(private_logits, logits)
-        loss.backward()  # type: ignore[no-untyped-call]
-        return gradient * min(1.0, self.clip / max(float(gradient.norm()), 1e-12))
+            private_logits = self.private.compute_outputs(batch)
+        return torch.stack((self.proxy.compute_outputs(batch), private_logits))
+
+    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+        logits, private_logits = outputs
+        task_loss = self.proxy.compute_loss(logits, targets)
+        return (1 - self.share) * task_loss + self.share * compute_kl_loss(private_logits, logits)

@@ -206,7 +206,7 @@ class PeerModel:
             train_peer: whether the peer learns too
         """
         self.start, self.vector = student.vector, vector
-        self.recipe, self.network, self.cohort = student.recipe, student.peer_model, student.cohort
+        self.recipe, self.network = student.recipe, student.peer_model
         self.objective = student.make_objective(self.network)
         self.other_architecture = student.peer_model.layout.digest != student.model.layout.digest
         self.kl_weights, self.ce_weights, self.keep_peer = kl_weights, ce_weights, keep_peer
@@ -217,13 +217,16 @@ class PeerModel:
         return count_equal_groups(self.network.layout, frozen, [self.start, self.vector])
 
     def begin_phase(self, phase: Phase) -> None:
-        if not self.train_peer:
-            phase = Phase(())
-        elif self.other_architecture:
-            phase = Phase(self.network.layout.names)
+        phase = self.adapt_phase(phase)
         self.optimizer = PhaseOptimizer(self.network, phase, self.recipe)
         self.network.set_trainable(phase.trained)
         self.objective.begin_phase(phase, 0)
+
+    def adapt_phase(self, phase: Phase) -> Phase:
+        """Return what the peer trains while the twin's model goes through `phase`."""
+        if not self.train_peer:
+            return Phase(())
+        return Phase(self.network.layout.names, phase.epochs) if self.other_architecture else phase
 
     def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
         peer_outputs = self.objective.compute_outputs(batch)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -78,6 +78,11 @@ def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
     return factors @ gradients.nan_to_num(0.0, 0.0, 0.0)
 
 
+def drop_statistics(phase: Phase, network: FlatNetwork) -> Phase:
+    """Return the phase without the norm statistics, which no noise covers."""
+    return replace(phase, trained=tuple(n for n in phase.trained if n in network.parameters))
+
+
 @dataclass
 class PrivateTraining:
     """Local training by DP-SGD. Norm statistics stay fixed, because no noise covers them.
@@ -112,10 +117,7 @@ class PrivateTraining:
         """
         network, keeps_state = self.network, not self.recipe.reset_optimizer
         network.load(start)
-        phases = [
-            replace(phase, trained=tuple(n for n in phase.trained if n in network.parameters))
-            for phase in plan.phases
-        ]
+        phases = [drop_statistics(phase, network) for phase in plan.phases]
         anchor = {n: network.parameters[n].detach().clone() for p in phases for n in p.trained}
         state = optimizer_state if optimizer_state and keeps_state else {}
         try:
@@ -132,19 +134,25 @@ class PrivateTraining:
             vector, loss, self._samples, self._steps, trained, state if keeps_state else None
         )
 
-    def _run_phase(
-        self, phase: Phase, anchor: dict[str, Tensor], state: FlatOptimizerState
-    ) -> FlatOptimizerState:
+    def iterate_steps(
+        self, phase: Phase, optimizer: PhaseOptimizer, anchor: Mapping[str, Tensor]
+    ) -> Iterator[None]:
+        """Take the noisy steps of a phase, and pause after each.
+
+        The network and the objective must be ready for the phase.
+
+        Args:
+            phase: a phase without norm statistics, see `drop_statistics`
+            anchor: trained parameters by name, as they were when training began
+        """
         network, objective, mechanism = self.network, self.objective, self.mechanism
-        optimizer = PhaseOptimizer(network, phase, self.recipe, state)
-        network.set_trainable(phase.trained)
-        objective.begin_phase(phase, count_frozen_groups(network.layout, phase.trained))
         parameters = {name: network.parameters[name] for name in phase.trained}
         gradients = UnitGradients(network, objective, parameters, self.recipe.batch, self.source)
         clip, rate, units = mechanism.privacy.clip, mechanism.sampling_rate, mechanism.units
-        for epoch, rows in iterate_batches(len(objective), self.recipe, phase):
+        for _, rows in iterate_batches(len(objective), self.recipe, phase):
             if rows.start == 0:
-                objective.begin_epoch(self._epochs + epoch)
+                objective.begin_epoch(self._epochs)
+                self._epochs += 1
             chosen = [units[k] for k in np.flatnonzero(self.source.draw_uniform(len(units)) < rate)]
             total = self.source.draw_normal(gradients.size).to(network.device)
             total *= mechanism.noise * clip
@@ -155,11 +163,21 @@ class PrivateTraining:
             optimizer.step()
             self._samples += sum(map(len, chosen))
             self._steps += 1
-        self._epochs += epoch + 1
+            yield
+
+    def _run_phase(
+        self, phase: Phase, anchor: Mapping[str, Tensor], state: FlatOptimizerState
+    ) -> FlatOptimizerState:
+        network = self.network
+        optimizer = PhaseOptimizer(network, phase, self.recipe, state)
+        network.set_trainable(phase.trained)
+        self.objective.begin_phase(phase, count_frozen_groups(network.layout, phase.trained))
+        for _ in self.iterate_steps(phase, optimizer, anchor):
+            pass
         return optimizer.collect_state()
 
     def _set_gradient(
-        self, gradient: Tensor, parameters: dict[str, nn.Parameter], anchor: dict[str, Tensor]
+        self, gradient: Tensor, parameters: dict[str, nn.Parameter], anchor: Mapping[str, Tensor]
     ) -> None:
         """Give the network the noisy gradient, and that of the transfer policy's term."""
         values = torch.cat([parameter.flatten() for parameter in parameters.values()])

@@ -15,8 +15,9 @@ from p2pftl.learning.distillation.dp_sgd import DPSGDPeerModel
 from p2pftl.learning.distillation.losses import PeerModel, train_with_distillation
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.privacy.accounting import compute_epsilon, compute_renyi_divergence
+from p2pftl.learning.privacy.dp_sgd import drop_statistics
 from p2pftl.learning.torch_setup import prepare_torch
-from p2pftl.learning.transfer import FixBN
+from p2pftl.learning.transfer import FedRep, FixBN, Head, Transfer
 from p2pftl.params import Vector
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
@@ -88,12 +89,20 @@ def learnt(noise: float, clip: float, recipe: Recipe = RECIPE, seed: int = 1) ->
     return mate.peer_vector
 
 
-def test_without_noise_and_with_a_long_clip_a_step_on_all_images_is_the_plain_one() -> None:
-    pupil = build_student(MODEL, NETWORK, START, COHORT, RECIPE, (1, "ct-01", 0))
-    plain = PeerModel(pupil, FIRST, (0.5, 0.5), keep_peer=False, ce_weights=(0.5, 0.5))
-    train_with_distillation(pupil, plain, FixBN().plan(0, MODEL.layout), FixBN())
-    moved = np.abs(plain.peer_vector - FIRST).max()
-    assert np.allclose(learnt(0.0, 1e9), plain.peer_vector, atol=1e-3 * moved)
+@pytest.mark.parametrize("transfer", [FixBN(), Head(), FedRep()])
+def test_without_noise_and_with_a_long_clip_steps_on_all_images_are_the_plain_ones(
+    transfer: Transfer,
+) -> None:
+    pupil = build_student(MODEL, NETWORK, START, COHORT, replace(RECIPE, epochs=2), (1, "ct-01", 0))
+    plan = transfer.plan(0, MODEL.layout)
+    plan = replace(plan, phases=tuple(drop_statistics(phase, MODEL) for phase in plan.phases))
+    plain = PeerModel(pupil, FIRST, (0.3, 0.3), keep_peer=False, ce_weights=(0.7, 0.7))
+    private = train_with_distillation(pupil, plain, plan, transfer).vector
+    proxy = plain.peer_vector
+    noisy = DPSGDPeerModel(pupil, FIRST, 0.3, 0.0, 1e9)
+    found = train_with_distillation(pupil, noisy, plan, transfer).vector
+    assert np.allclose(noisy.peer_vector, proxy, atol=1e-3 * np.abs(proxy - FIRST).max())
+    assert np.allclose(found, private, atol=1e-3 * np.abs(private - START).max())
 
 
 def test_no_image_moves_the_proxy_further_than_the_clip_allows() -> None:
