@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import dataclass, field, replace
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Interval, Le, Lt
 
@@ -149,15 +150,17 @@ class Recipe:
     """Hyperparameters of local training in one round.
 
     Attributes:
-        optimizer: sgd or adam
-        lr: learning rate in the first round
-        decay: factor on the learning rate from one round to the next
-        momentum: momentum of sgd (adam always uses betas 0.9 and 0.999)
-        weight_decay: factor of the L2 penalty on the weights
+        optimizer: sgd, adam, adamw, or the name of another class of torch.optim, in any case
+        lr: learning rate in the first round after the warm-up
+        decay: factor on the learning rate from one round to the next, after the warm-up
+        momentum: momentum of an optimizer that has this argument; null: 0.9 for sgd, else
+            PyTorch's default
+        weight_decay: weight decay of all trained parameters, decoupled for adamw; null: PyTorch's
+            default, which is 0.01 for adamw and 0 for sgd and adam
         batch: images per step
         epochs: passes over the twin's training images
         steps: number of batches, instead of `epochs`
-        reset_optimizer: whether to reset the optimizer's momentum in each round
+        reset_optimizer: whether to reset the optimizer's state, such as momentum, in each round
         seconds_per_sample: virtual seconds for one image on a twin of speed 1
         shift: largest random shift of an image in each direction, pixels; drawn anew each time the
             image is used
@@ -174,13 +177,20 @@ class Recipe:
         own_prior: whether to add the log share of each class among the twin's own images to the
             logits when a model is scored on patients of the twin's own site, so that a common model
             expects the classes that are frequent there
+        optimizer_args: further arguments of the class of torch.optim, such as betas or nesterov
+        schedule: learning rate after the warm-up: constant (but for `decay`), or cosine, which
+            falls from round to round along half a cosine wave and would be 0 after the last round
+        warmup: number of rounds at the start in which the learning rate rises linearly towards `lr`
+        max_gradient_norm: gradient clipping: largest L2 norm of the gradient of a step, over all
+            trained parameters; null: the task's own limit, if it has one
+        rounds: number of rounds of the run; not a key of the file
     """
 
-    optimizer: Literal["sgd", "adam"] = "sgd"
+    optimizer: str = "sgd"
     lr: Annotated[float, Gt(0), Le(100)] = 0.05
     decay: Annotated[float, Gt(0), Le(1)] = 1.0
-    momentum: Annotated[float, Ge(0), Lt(1)] = 0.9
-    weight_decay: Annotated[float, Interval(ge=0, le=10)] = 0.0
+    momentum: Annotated[float, Ge(0), Lt(1)] | None = None
+    weight_decay: Annotated[float, Interval(ge=0, le=10)] | None = None
     batch: Annotated[int, Interval(ge=1, le=4096)] = 16
     epochs: Annotated[int, Interval(ge=1, le=10_000)] = 1
     steps: Annotated[int, Interval(ge=1, le=1_000_000)] | None = None
@@ -194,12 +204,44 @@ class Recipe:
     )
     augment: Annotated[OwnFunction | None, FunctionOrName()] = None
     own_prior: bool = False
+    optimizer_args: dict[str, Any] = field(default_factory=dict, hash=False)
+    schedule: Literal["constant", "cosine"] = "constant"
+    warmup: Annotated[int, Ge(0)] = 0
+    max_gradient_norm: Annotated[float, Gt(0)] | None = None
+    rounds: int = field(default=0, metadata={"key": False})
+
+    def __post_init__(self) -> None:
+        """Write the optimizer's name in lower case."""
+        object.__setattr__(self, "optimizer", self.optimizer.lower())
+
+    @property
+    def optimizer_arguments(self) -> dict[str, Any]:
+        """Keyword arguments of the class of torch.optim, without the learning rate."""
+        keys = {"momentum": self.momentum, "weight_decay": self.weight_decay}
+        defaults = {"sgd": {"momentum": 0.9}, "adamw": {"weight_decay": 0.01}}
+        return {
+            **defaults.get(self.optimizer, {}),
+            **{key: value for key, value in keys.items() if value is not None},
+            **self.optimizer_args,
+        }
 
     def at_round(self, round: int) -> Recipe:
-        """Return the recipe for `round` (from 0), with the learning rate decayed."""
-        if self.decay == 1.0:
+        """Return the recipe for `round` (from 0), whose `lr` is the learning rate of that round.
+
+        The rate depends on the round alone, so it is the same for twins with different numbers of
+        steps, and constant within a round, as SCAFFOLD assumes. It is never 0.
+        """
+        if self.decay == 1.0 and self.schedule == "constant" and not self.warmup:
             return self
-        return replace(self, lr=self.lr * self.decay**round, decay=1.0)
+        if round < self.warmup:
+            factor = (round + 1) / (self.warmup + 1)
+        elif self.schedule == "cosine":
+            assert round < self.rounds
+            progress = (round - self.warmup) / (self.rounds - self.warmup)
+            factor = (1 + math.cos(math.pi * progress)) / 2
+        else:
+            factor = self.decay ** (round - self.warmup)
+        return replace(self, lr=self.lr * factor, decay=1.0, schedule="constant", warmup=0)
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""SGD and Adam on a slice of a flat vector.
+"""SGD, Adam and AdamW on a slice of a flat vector.
 
 The classes of torch.optim compute the same (SGD bit for bit), but creating one imports torch's
 compiler, which takes 0.85 s per process; and their Adam passes over the vector a dozen times where
@@ -16,8 +16,17 @@ from torch.optim.adam import adam
 from p2pftl.learning.config import Recipe
 
 BETA1, BETA2, EPSILON = 0.9, 0.999, 1e-8
-MOMENT_NAMES = {"sgd": ("momentum_buffer",), "adam": ("exp_avg", "exp_avg_sq")}  # torch's names
+MOMENT_NAMES = {  # torch's names
+    "sgd": ("momentum_buffer",),
+    "adam": ("exp_avg", "exp_avg_sq"),
+    "adamw": ("exp_avg", "exp_avg_sq"),
+}
 STEP_KEY = "step"
+
+
+def has_flat_optimizer(recipe: Recipe) -> bool:
+    """Return whether `FlatOptimizer` can do what the recipe asks for."""
+    return recipe.optimizer in MOMENT_NAMES and not recipe.optimizer_args
 
 
 @dataclass
@@ -38,25 +47,23 @@ class FlatOptimizer:
 
     @torch.no_grad()
     def step(self) -> None:
-        """Update `values` (SGD with heavy-ball momentum, or Adam, Kingma and Ba 2015)."""
-        if self.recipe.optimizer == "sgd":
-            self._sgd()
-        else:
-            self._adam()
+        """Update `values`: SGD with heavy-ball momentum, Adam (Kingma and Ba 2015) or AdamW."""
+        update = self._sgd if self.recipe.optimizer == "sgd" else self._adam
+        update(**self.recipe.optimizer_arguments)
 
-    def _sgd(self) -> None:
-        recipe, (name,), gradient = self.recipe, MOMENT_NAMES["sgd"], self.gradient
-        if recipe.weight_decay:
-            gradient = gradient.add(self.values, alpha=recipe.weight_decay)
-        if recipe.momentum:
+    def _sgd(self, momentum: float, weight_decay: float = 0.0) -> None:
+        (name,), gradient = MOMENT_NAMES["sgd"], self.gradient
+        if weight_decay:
+            gradient = gradient.add(self.values, alpha=weight_decay)
+        if momentum:
             if name in self.state:
-                self.state[name].mul_(recipe.momentum).add_(gradient)
+                self.state[name].mul_(momentum).add_(gradient)
             else:
                 self.state[name] = gradient.clone()
             gradient = self.state[name]
         self.values.add_(gradient, alpha=-self.lr)
 
-    def _adam(self) -> None:
+    def _adam(self, weight_decay: float = 0.0) -> None:
         for name in MOMENT_NAMES["adam"]:
             if name not in self.state:
                 self.state[name] = torch.zeros_like(self.values)
@@ -73,7 +80,8 @@ class FlatOptimizer:
             lr=self.lr,
             beta1=BETA1,
             beta2=BETA2,
-            weight_decay=self.recipe.weight_decay,
+            weight_decay=weight_decay,
+            decoupled_weight_decay=self.recipe.optimizer == "adamw",
             eps=EPSILON,
             amsgrad=False,
             maximize=False,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Protocol
@@ -11,14 +12,16 @@ import torch
 from torch import Tensor, nn
 
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.optimizer import MOMENT_NAMES, STEP_KEY, FlatOptimizer
+from p2pftl.learning.optimizer import MOMENT_NAMES, STEP_KEY, FlatOptimizer, has_flat_optimizer
+from p2pftl.learning.torch_optimizers import TorchOptimizer
 from p2pftl.learning.transfer import Phase
 from p2pftl.params import ParameterLayout, Vector
 
 FlatOptimizerState = Mapping[str, Vector]
 """Optimizer state between rounds.
 
-Moments are float32 vectors as long as the model; "step" has one number per parameter tensor.
+For `FlatOptimizer`, moments are float32 vectors as long as the model, and "step" has one number per
+parameter tensor. For other optimizers see `TorchOptimizer.collect_state`.
 """
 
 
@@ -44,15 +47,56 @@ class PhaseOptimizer:
         recipe: Recipe,
         state: FlatOptimizerState | None = None,
     ) -> None:
-        """Create one optimizer for each slice of the vector with one learning rate and one age.
+        """Create the optimizer that the recipe names.
 
         Args:
             phase: names of the trained parameters, and factors on the learning rate
             state: optimizer state after the last phase
         """
-        self._layout, self._state = network.layout, state or {}
-        trained = network.parameters.keys() & set(phase.trained)
-        self._slices = _divide_into_slices(network.layout, trained, phase, self._state)
+        self._gradient, self._max_norm = network.grad, recipe.max_gradient_norm
+        layout, trained = network.layout, network.parameters.keys() & set(phase.trained)
+        factors = {
+            name: phase.lr_factors.get(group, 1.0)
+            for name, group in zip(layout.names, layout.groups, strict=True)
+            if name in trained
+        }
+        self._optimizer: _SlicedOptimizer | TorchOptimizer
+        if has_flat_optimizer(recipe):
+            self._optimizer = _SlicedOptimizer(recipe, network, factors, state or {})
+        else:
+            parameters = {name: network.parameters[name] for name in factors}
+            self._optimizer = TorchOptimizer(recipe, parameters, factors, state or {})
+
+    def step(self, default_max_norm: float = math.inf) -> None:
+        """Clip the gradient, and update the parameters with it.
+
+        Args:
+            default_max_norm: largest norm of the gradient if the recipe sets none
+        """
+        max_norm = self._max_norm or default_max_norm
+        if max_norm < math.inf:
+            norm = float(torch.linalg.vector_norm(self._gradient))
+            if norm > max_norm:
+                self._gradient.mul_(max_norm / norm)
+        self._optimizer.step()
+
+    def collect_state(self) -> FlatOptimizerState:
+        """Return the state after the last phase, updated with that of this one."""
+        return self._optimizer.collect_state()
+
+
+class _SlicedOptimizer:
+    """One `FlatOptimizer` for each slice of the vector with one learning rate and one age."""
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        network: FlatParameters,
+        factors: Mapping[str, float],
+        state: FlatOptimizerState,
+    ) -> None:
+        self._layout, self._state = network.layout, state
+        self._slices = _divide_into_slices(network.layout, factors, state)
         self._optimizers = [
             FlatOptimizer(
                 recipe,
@@ -65,12 +109,10 @@ class PhaseOptimizer:
         ]
 
     def step(self) -> None:
-        """Update the parameters with their gradients."""
         for optimizer in self._optimizers:
             optimizer.step()
 
     def collect_state(self) -> FlatOptimizerState:
-        """Return the state after the last phase, updated with that of this one."""
         merged = {name: values.copy() for name, values in self._state.items()}
         for optimizer, part in zip(self._optimizers, self._slices, strict=True):
             for name, value in optimizer.state.items():
@@ -115,14 +157,14 @@ class _OptimizerSlice:
 
 
 def _divide_into_slices(
-    layout: ParameterLayout, trained: set[str], phase: Phase, state: FlatOptimizerState
+    layout: ParameterLayout, factors: Mapping[str, float], state: FlatOptimizerState
 ) -> list[_OptimizerSlice]:
     ages = state.get(STEP_KEY)
     slices: list[_OptimizerSlice] = []
     for entry, (name, (start, stop)) in enumerate(zip(layout.names, layout.spans, strict=True)):
-        if name not in trained:
+        if name not in factors:
             continue
-        factor = phase.lr_factors.get(layout.groups[entry], 1.0)
+        factor = factors[name]
         age = 0.0 if ages is None else float(ages[entry])
         last = slices[-1] if slices else None
         if last and last.stop == start and last.factor == factor and last.age == age:

@@ -53,7 +53,8 @@ class Objective(Protocol):
     """Training objective: the batches of a task, and their loss.
 
     Attributes:
-        max_gradient_norm: longer gradients are scaled down to this norm
+        max_gradient_norm: longer gradients are scaled down to this norm, unless the recipe sets
+            another
         random_purpose: name of the random numbers that torch draws (dropout, sampling)
     """
 
@@ -321,9 +322,7 @@ class _Training:
                 if self.distillation:
                     loss = self.distillation.loss(loss, get_answer(outputs), batch)
                 loss.backward()  # type: ignore[no-untyped-call]
-            if objective.max_gradient_norm < math.inf:
-                clip_gradient(network.grad, objective.max_gradient_norm)
-            optimizer.step()
+            optimizer.step(objective.max_gradient_norm)
             self.loss += value * len(rows)
             self.samples += len(rows)
         return {} if last else optimizer.collect_state()
@@ -339,13 +338,6 @@ class _Training:
             raise TrainingDiverged(
                 codes.TRAINING_DIVERGED, problem, fix=f"lower it, for example to {rate / 10:g}"
             )
-
-
-def clip_gradient(gradient: Tensor, max_norm: float) -> None:
-    """Scale the gradient down to `max_norm` if its norm is larger."""
-    norm = float(torch.linalg.vector_norm(gradient))
-    if norm > max_norm:
-        gradient.mul_(max_norm / norm)
 
 
 def _covering_slice(layout: ParameterLayout, trained: Iterable[str]) -> slice:

@@ -249,6 +249,14 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
             where=str(folder),
             fix="a run that continues can only get more rounds",
         )
+    if now["rounds"] != before["rounds"] and before.get("training.schedule") == "cosine":
+        raise UsageError(
+            codes.CANNOT_RESUME,
+            f"its learning rate falls along a cosine over {before['rounds']} rounds, so more rounds"
+            " would change those that are done",
+            where=str(folder),
+            fix="start a new run; with training.decay instead, a run can get more rounds",
+        )
     _check_privacy_plan(folder, before, now)
     for key in sorted(before.keys() | now.keys()):
         old, new = before.get(key), now.get(key)

@@ -285,6 +285,8 @@ def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyP
         dropped.discard("partners")
     yield from ((key,) for key in dropped - {"training", "cloud"})
     yield from (("training", key) for key in new.keys.get("training", ()))
+    if "optimizer" in new.keys.get("training", ()):
+        yield ("training", "optimizer_args")
     cloud = values.get("cloud")
     if new.keys["cloud"] is not None and isinstance(cloud, dict):
         # A hybrid uploads seldom because it also gossips; SCAFFOLD and Fed3R need every round.

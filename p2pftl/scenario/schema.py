@@ -441,11 +441,12 @@ class Scenario:
     )
 
     def __post_init__(self) -> None:
-        """Tell the network how large its inputs are."""
+        """Tell the network how large its inputs are, and the recipe how long the run is."""
         source = self.data.source
         slices = getattr(source, "volume_slices", 0)
         model = replace(self.model, volume_slices=slices, image_size=source.size)
         object.__setattr__(self, "model", model)
+        object.__setattr__(self, "training", replace(self.training, rounds=self.rounds))
 
     def build_scanner(self, twin: str) -> Scanner:
         """Return the scanner of a twin, which knows the added kernels."""

@@ -43,11 +43,14 @@ def inspect_network(
 
     Raises:
         ScenarioError: E127, if the weights do not fit the network; E126, E139 or E140, if a network
-            of one's own cannot be used; E128, if the knowledge policy does not work with it
+            of one's own cannot be used; E128, if the knowledge policy does not work with it;
+            E118 or E126, if the optimizer cannot be used
     """
     from p2pftl.learning.networks.build import describe_normalisation
     from p2pftl.learning.networks.precision import choose_precision
+    from p2pftl.learning.torch_optimizers import check_optimizer
 
+    check_optimizer(recipe)
     if isinstance(recipe.loss, OwnFunction) or recipe.augment is not None:
         from p2pftl.tasks.own_functions import try_functions
 

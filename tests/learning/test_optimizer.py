@@ -23,9 +23,9 @@ def theirs(recipe: Recipe) -> tuple[Tensor, dict[str, Tensor]]:
             [parameter], recipe.lr, recipe.momentum, weight_decay=recipe.weight_decay
         )
     else:
-        optimizer = torch.optim.Adam(
-            [parameter], recipe.lr, weight_decay=recipe.weight_decay, fused=True
-        )
+        cls = torch.optim.Adam if recipe.optimizer == "adam" else torch.optim.AdamW
+        given = {} if recipe.weight_decay is None else {"weight_decay": recipe.weight_decay}
+        optimizer = cls([parameter], recipe.lr, fused=True, **given)
     for gradient in GRADIENTS:
         parameter.grad = gradient.clone()
         optimizer.step()
@@ -54,9 +54,10 @@ def test_sgd_is_torchs_to_the_bit(momentum: float, weight_decay: float) -> None:
     assert all(torch.equal(state[name], remembered[name]) for name in state)
 
 
-@pytest.mark.parametrize("weight_decay", [0.0, 0.01])
-def test_adam_is_torchs_fused_one_to_the_bit(weight_decay: float) -> None:
-    recipe = Recipe("adam", lr=0.1, weight_decay=weight_decay)
+@pytest.mark.parametrize("name", ["adam", "AdamW"])
+@pytest.mark.parametrize("weight_decay", [None, 0.0, 0.1])
+def test_adam_is_torchs_fused_one_to_the_bit(name: str, weight_decay: float | None) -> None:
+    recipe = Recipe(name, lr=0.1, weight_decay=weight_decay)
     (values, state), (expected, remembered) = ours(recipe), theirs(recipe)
     assert torch.equal(values, expected)
     assert set(state) == {*MOMENT_NAMES["adam"], "step"} == set(remembered)

@@ -454,7 +454,7 @@ SECTIONS = {
     ),
     "source": (SourceTask, set()),
     "Keys of detection": (DetectorSpec, set()),
-    "training": (Recipe, set()),
+    "training": (Recipe, {"rounds"}),
     "compute": (Compute, set()),
     "feature_cache": (FeatureCache, set()),
     "cloud": (CloudSection, {"coordinator"}),

@@ -186,7 +186,7 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("aggregator", "^mean", "E126", "no such aggregator"),
         ("aggregator", "^weigthed_mean", "E126", "did you mean weighted_mean?"),
         ("model", "{backbone: ^resnet}", "E126", "did you mean resnet18?"),
-        ("training", "{optimizer: ^adamw}", "E126", "did you mean adam?"),
+        ("training", "{schedule: ^cosin}", "E126", "did you mean cosine?"),
         ("twins", "{ct-01: {vendor: ^SIMENS}}", "E126", "did you mean SIEMENS?"),
         (
             "data",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median
@@ -22,7 +21,7 @@ from p2pftl.learning.metrics import iterate_logits
 from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
-from p2pftl.learning.training_loop import TrainingResult, clip_gradient, train_network
+from p2pftl.learning.training_loop import TrainingResult, train_network
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
 from p2pftl.params import ParameterLayout, Vector
 
@@ -257,9 +256,7 @@ class PeerModel:
         peer_kl = self.compare(logits, get_answer(peer_outputs), batch)
         peer_loss = self.ce_weights[1] * peer_ce + self.kl_weights[1] * peer_kl
         peer_loss.backward()  # type: ignore[no-untyped-call]
-        if objective.max_gradient_norm < math.inf:
-            clip_gradient(gradient, objective.max_gradient_norm)
-        self.optimizer.step()
+        self.optimizer.step(objective.max_gradient_norm)
 
 
 class ContrastivePeerModel(PeerModel):

@@ -3,7 +3,8 @@
 In each step every unit, a patient or an image, is in the batch with the same probability,
 independently of the others. The network sees each unit alone, so no layer and no loss can mix two.
 The gradient of each is clipped, normal noise is added to their sum, and the result is divided by
-the expected number of units. An empty batch is noise alone.
+the expected number of units. An empty batch is noise alone. `Recipe.max_gradient_norm` clips that
+result, which costs no privacy; the task's own limit, made for gradients without noise, does not.
 """
 
 from __future__ import annotations

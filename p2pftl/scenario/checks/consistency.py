@@ -13,7 +13,7 @@ from p2pftl.data.cohort import DataSource
 from p2pftl.data.kernel_table import BUILT_IN_KERNELS
 from p2pftl.data.sources.domains import Domains
 from p2pftl.errors import P2pftlError, suggest_name
-from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.config import CustomModelSpec, Recipe
 from p2pftl.learning.transfer import DFedPGP, FixBN
 from p2pftl.scanner.simulator.faults import affects_images
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
@@ -88,6 +88,7 @@ def find_contradictions(scenario: Scenario, text: Mapping[str, Any]) -> Iterator
     )
     yield from _check_first_weights(scenario)
     yield from _check_training_length(text)
+    yield from _check_recipe(scenario.training)
     yield from _check_personal_part(scenario)
     yield from _check_aggregator(scenario)
     yield from _check_dfedpgp(scenario)
@@ -178,6 +179,47 @@ def _check_training_length(text: Mapping[str, Any]) -> Iterator[Contradiction]:
             "epochs and steps are both given",
             "keep one of them",
         )
+
+
+def _check_recipe(recipe: Recipe) -> Iterator[Contradiction]:
+    """Check for keys that would have no effect; `check_optimizer` does what needs torch."""
+    repeated = min(recipe.optimizer_args.keys() & {"lr", "momentum", "weight_decay"}, default="")
+    rate_changes = recipe.decay < 1 or recipe.schedule != "constant" or recipe.warmup > 0
+    checks = (
+        (
+            "optimizer_args",
+            bool(repeated),
+            f"{repeated} has a key of its own",
+            f"use training.{repeated}",
+        ),
+        (
+            "momentum",
+            recipe.momentum is not None and recipe.optimizer in ("adam", "adamw"),
+            f"{recipe.optimizer} has betas instead of momentum",
+            "leave it out, or use optimizer_args: {betas: [0.9, 0.999]}",
+        ),
+        (
+            "decay",
+            recipe.decay < 1 and recipe.schedule == "cosine",
+            "decay and schedule: cosine both lower the learning rate",
+            "keep one of them",
+        ),
+        (
+            "warmup",
+            recipe.warmup >= recipe.rounds,
+            f"no round after the warm-up is left of {recipe.rounds}",
+            "it counts rounds, not steps: use a smaller number, or more rounds",
+        ),
+        (
+            "reset_optimizer",
+            recipe.optimizer == "rprop" and rate_changes and not recipe.reset_optimizer,
+            "rprop reads the learning rate only when it is reset",
+            "use true, or leave out decay, schedule and warmup",
+        ),
+    )
+    for key, is_wrong, problem, fix in checks:
+        if is_wrong:
+            yield Contradiction(codes.CONFLICTING_SETTINGS, ("training", key), problem, fix)
 
 
 def _check_personal_part(scenario: Scenario) -> Iterator[Contradiction]:
@@ -340,6 +382,13 @@ def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
             and (scenario.training.optimizer != "sgd" or not scenario.training.reset_optimizer),
             "scaffold finds the mean gradient from how far SGD moved the model in a round",
             "use optimizer: sgd and reset_optimizer: true",
+        ),
+        (
+            ("training",),
+            name == "scaffold"
+            and bool(scenario.training.optimizer_args or scenario.training.max_gradient_norm),
+            "scaffold needs steps that are proportional to the gradient, as those of plain SGD",
+            "leave out optimizer_args and max_gradient_norm",
         ),
         (
             ("transfer",),

@@ -64,5 +64,5 @@ class Scaffold:
 
 def sum_step_lengths(recipe: Recipe, steps: int) -> float:
     """Return how far `steps` steps of SGD move along a constant gradient of length 1."""
-    beta = recipe.momentum
+    beta: float = recipe.optimizer_arguments["momentum"]
     return recipe.lr * sum((1 - beta**step) / (1 - beta) for step in range(1, steps + 1))

@@ -113,7 +113,7 @@ class PrivateHeadTask(ClassificationTask):
             TrainingDiverged: E340
         """
         random, train = init_encoder_vector(self.layout, self.seed), self.cohorts["train"]
-        recipe = replace(self.recipe, steps=self.tune)
+        recipe = replace(self.recipe, steps=self.tune, warmup=0)
         accuracies: dict[str, list[float]] = {name: [] for name in FINE_TUNING_STARTS}
         for share in LABEL_SHARES:
             generator = make_generator(self.seed, "labelled", self.name)

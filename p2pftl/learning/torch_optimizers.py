@@ -1,0 +1,150 @@
+"""Any optimizer class of torch.optim, by its name."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.optimizer import has_flat_optimizer
+from p2pftl.params import Vector
+
+CLASSES: Mapping[str, type[torch.optim.Optimizer]] = {
+    name.lower(): cls
+    for name, cls in vars(torch.optim).items()
+    if isinstance(cls, type) and issubclass(cls, torch.optim.Optimizer) and name != "Optimizer"
+}
+UNUSABLE = {
+    "lbfgs": "LBFGS computes the loss of a batch several times in a step, which is not supported",
+    "sparseadam": "SparseAdam needs sparse gradients, and these are dense",
+}
+
+
+class TorchOptimizer:
+    """Updates parameter tensors with the class of torch.optim that a recipe names.
+
+    Muon takes only matrices; the other parameters get AdamW, as its documentation advises, with the
+    same learning rate and weight decay.
+
+    Args:
+        parameters: the trained parameters by name
+        factors: factor on the recipe's learning rate for each of them
+        state: what `collect_state` returned; parameters that are not in it start afresh
+    """
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        parameters: Mapping[str, nn.Parameter],
+        factors: Mapping[str, float],
+        state: Mapping[str, Vector],
+    ) -> None:
+        cls, arguments = CLASSES[recipe.optimizer], recipe.optimizer_arguments
+        self._state, self._optimizers = state, []
+        others = [n for n, p in parameters.items() if recipe.optimizer == "muon" and p.dim() != 2]
+        parts = [(cls, arguments, [name for name in parameters if name not in others])]
+        if others:
+            default = inspect.signature(cls).parameters["weight_decay"].default
+            shared = {"weight_decay": arguments.get("weight_decay", default)}
+            parts.append((torch.optim.AdamW, shared, others))
+        for cls, arguments, names in parts:
+            groups = [
+                {
+                    "params": [(n, parameters[n]) for n in names if factors[n] == factor],
+                    "lr": recipe.lr * factor,
+                }
+                for factor in sorted({factors[name] for name in names})
+            ]
+            if groups:
+                self._optimizers.append(cls(groups, **{"lr": recipe.lr, **arguments}))
+                _load_state(self._optimizers[-1], state)
+
+    def step(self) -> None:
+        """Update the parameters with their gradients."""
+        for optimizer in self._optimizers:
+            optimizer.step()
+
+    def collect_state(self) -> Mapping[str, Vector]:
+        """Return the state, updated: arrays such as "head.weight/exp_avg", in torch's shapes."""
+        return dict(self._state) | {
+            f"{name}/{key}": value.cpu().numpy().copy()
+            for optimizer in self._optimizers
+            for name, parameter in _list_parameters(optimizer)
+            for key, value in optimizer.state[parameter].items()
+        }
+
+
+def check_optimizer(recipe: Recipe) -> None:
+    """Check the name and the arguments of the optimizer, and try it on small tensors.
+
+    Raises:
+        ScenarioError: E126 if there is no such class, or it cannot be used; E118 if it does not
+            take the arguments
+    """
+    if has_flat_optimizer(recipe):
+        return
+    name, where = recipe.optimizer, f"training.optimizer = {recipe.optimizer}"
+    if name in UNUSABLE or name not in CLASSES:
+        problem = UNUSABLE.get(name, "torch.optim has no such class")
+        fix = suggest_name(name, sorted(CLASSES.keys() - UNUSABLE.keys()))
+        raise ScenarioError(codes.UNKNOWN_POLICY, problem, where=where, fix=fix)
+    _check_arguments(CLASSES[name], recipe.optimizer_arguments, where)
+    parameters = {
+        "weight": nn.Parameter(torch.ones(2, 2)),
+        "bias": nn.Parameter(torch.ones(2)),
+    }
+    for parameter in parameters.values():
+        parameter.grad = torch.ones_like(parameter)
+    try:
+        TorchOptimizer(recipe, parameters, dict.fromkeys(parameters, 1.0), {}).step()
+    except Exception as error:
+        raise ScenarioError(
+            codes.OUT_OF_RANGE,
+            f"it fails with these arguments: {' '.join(str(error).split())}",
+            where=where,
+            fix=f"see the documentation of torch.optim.{CLASSES[name].__name__}",
+        ) from None
+
+
+def _check_arguments(cls: type, arguments: Mapping[str, Any], where: str) -> None:
+    known = inspect.signature(cls).parameters
+    for key, value in arguments.items():
+        if key == "params" or key not in known:
+            problem = f"{cls.__name__} has no argument {key}"
+            fix = suggest_name(key, [name for name in known if name not in ("params", "lr")])
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, where=where, fix=fix)
+        # torch would take any text, also "false", for true
+        if isinstance(known[key].default, bool) and not isinstance(value, bool):
+            problem = f"{key} is {value!r}"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, where=where, fix="use true or false")
+
+
+def _list_parameters(optimizer: torch.optim.Optimizer) -> list[tuple[str, nn.Parameter]]:
+    """Return names and parameters in the order in which `state_dict` numbers them."""
+    return [
+        pair
+        for group in optimizer.param_groups
+        for pair in zip(group["param_names"], group["params"], strict=True)
+    ]
+
+
+def _load_state(optimizer: torch.optim.Optimizer, state: Mapping[str, Vector]) -> None:
+    parameters = {name: (k, p) for k, (name, p) in enumerate(_list_parameters(optimizer))}
+    saved = optimizer.state_dict()
+    for path, values in state.items():
+        name, _, key = path.rpartition("/")
+        if name in parameters:
+            number, parameter = parameters[name]
+            tensor = torch.from_numpy(np.array(values))
+            if tensor.dim() and tensor.shape == parameter.shape:
+                # Fused steps need the memory order of the parameter, which may be channels-last.
+                tensor = torch.empty_like(parameter).copy_(tensor)
+            saved["state"].setdefault(number, {})[key] = tensor
+    optimizer.load_state_dict(saved)
