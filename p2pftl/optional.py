@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import sys
 from functools import cache
-from importlib.metadata import requires
+from importlib.metadata import metadata, requires
 from importlib.util import find_spec
 
 from p2pftl import codes
@@ -17,11 +17,21 @@ from p2pftl.errors import P2pftlError, UsageError
 # module -> package, where the names differ
 _PACKAGES = {
     "cv2": "opencv-python",
+    "libjpeg": "pylibjpeg-libjpeg",
     "mlflow": "mlflow-skinny",
+    "openjpeg": "pylibjpeg-openjpeg",
+    "rle": "pylibjpeg-rle",
     "skimage": "scikit-image",
     "sklearn": "scikit-learn",
 }
 _MODULES = {package: module for module, package in _PACKAGES.items()}
+_FOR_DEVELOPERS = ("accounting", "dev", "docs")
+
+
+def list_extras() -> list[str]:
+    """Return the names of our extras, except those that only tests and the documentation need."""
+    extras = metadata("p2pftl").get_all("Provides-Extra") or ()
+    return sorted(extra for extra in extras if extra not in _FOR_DEVELOPERS)
 
 
 @cache
@@ -29,6 +39,12 @@ def list_extra_packages(extra: str) -> tuple[str, ...]:
     """Return the names of the packages of one of our extras, from the installed metadata."""
     pattern = re.compile(rf"""([\w.-]+).*;.*extra == ["']{extra}["']""")
     return tuple(match[1] for line in requires("p2pftl") or () if (match := pattern.match(line)))
+
+
+def list_missing_packages(extra: str) -> list[str]:
+    """Return the packages of an extra that are not installed, without importing any."""
+    packages = list_extra_packages(extra)
+    return [name for name in packages if find_spec(_MODULES.get(name, name)) is None]
 
 
 def format_install_command(*packages: str) -> str:
@@ -51,8 +67,7 @@ def require_extra(
     Raises:
         P2pftlError: of `kind` and with `code`, if one is missing
     """
-    packages = list_extra_packages(extra)
-    if missing := [name for name in packages if find_spec(_MODULES.get(name, name)) is None]:
+    if missing := list_missing_packages(extra):
         problem = f"{purpose} needs {', '.join(missing)} (not installed)"
         raise kind(code, problem, fix=format_install_command(*missing))
 

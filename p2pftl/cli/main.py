@@ -24,7 +24,7 @@ import typer
 from typer.core import TyperGroup
 
 from p2pftl import __version__, codes
-from p2pftl.cli import audit, compare, figures, keys, models, site
+from p2pftl.cli import audit, compare, doctor, figures, keys, models, site
 from p2pftl.cli.compare import ADVANCED, Executor
 from p2pftl.cli.scanner import commands as twin
 from p2pftl.errors import CheckpointError, P2pftlError, UsageError
@@ -461,7 +461,7 @@ def _read_global_options(
 
 
 for panel, commands in {
-    "Get started": (new, plan, run),
+    "Get started": (new, plan, run, doctor.doctor),
     "Compare methods": (compare.compare, compare.sweep),
     "Use the results": (models.predict, models.export, report, figures.figures, replay),
     "Check a scenario": (validate, topology, schema),

@@ -1,0 +1,86 @@
+"""Test `p2pftl doctor` without a GPU, and with a stand-in that works or does not."""
+
+from __future__ import annotations
+
+import ctypes
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from p2pftl import __version__, codes
+from p2pftl.cli.main import app
+from tests.stand_in_gpu import NAME, use_stand_in_gpu
+
+
+def run_doctor() -> tuple[int, dict[str, str], str]:
+    """Return the exit code, the text of each row by its label, and the error."""
+    result = CliRunner().invoke(app, ["doctor"])
+    assert all(len(line) <= 80 or "/" in line for line in result.stdout.splitlines())
+    lines = re.sub(r"( \\)?\n +", " ", result.stdout).splitlines()
+    return result.exit_code, {line[:14].strip(): line[14:] for line in lines}, result.stderr
+
+
+def test_without_a_gpu_it_reports_the_installation_and_trains_on_the_cpu(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path))
+    for module in ("pylibjpeg", "libjpeg", "openjpeg", "rle"):
+        monkeypatch.setitem(sys.modules, module, None)
+    code, rows, _ = run_doctor()
+    assert (code, rows["p2pftl"], rows["figures"]) == (0, __version__, "installed")
+    assert rows["compressed"].endswith(
+        "pip install pylibjpeg pylibjpeg-libjpeg pylibjpeg-openjpeg pylibjpeg-rle"
+    )
+    assert str(tmp_path) in rows["cache"]
+    assert {"pretrained", "step on CPU", "step on GPU", "dev"} & rows.keys() == {
+        "pretrained",
+        "step on CPU",
+    }
+
+
+@pytest.mark.parametrize(
+    ("build", "has_driver", "reason"),
+    [(None, True, "without CUDA"), ("13", False, "driver"), ("13", True, "CUDA_VISIBLE_DEVICES")],
+)
+def test_it_says_why_there_is_no_gpu(
+    monkeypatch: pytest.MonkeyPatch, build: str | None, has_driver: bool, reason: str
+) -> None:
+    def load_library(name: str | None, load: Any = ctypes.CDLL) -> Any:
+        return load((None if has_driver else "absent.so") if name == "libcuda.so.1" else name)
+
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.version, "cuda", build)
+    monkeypatch.setattr(ctypes, "CDLL", load_library)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert reason in run_doctor()[1]["GPU"]
+
+
+def test_it_trains_on_the_gpu() -> None:
+    with use_stand_in_gpu() as gpu:
+        code, rows, _ = run_doctor()
+    assert (code, rows["GPU"]) == (0, f"{NAME}, 8.0 GiB")
+    assert gpu.backward_passes
+    assert rows["step on GPU"] == rows["step on CPU"]
+
+
+@pytest.mark.parametrize("fault", ["no kernel", "wrong gradient"])
+def test_a_faulty_gpu_is_one_error(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    def convolve(*arguments: Any, convolve: Any = torch.nn.functional.conv2d) -> torch.Tensor:
+        output = convolve(*arguments)
+        if output.is_cuda and fault == "no kernel":
+            raise RuntimeError("CUDA error: no kernel image is available")
+        if output.is_cuda and output.requires_grad:
+            output.register_hook(lambda gradient: gradient * 0.8)
+        return output
+
+    monkeypatch.setattr(torch.nn.functional, "conv2d", convolve)
+    with use_stand_in_gpu():
+        code, rows, error = run_doctor()
+    assert (code, error[:4], error.count("\n")) == (2, codes.TRAINING_CHECK_FAILED, 1)
+    assert ("no kernel" in rows.get("failure", "")) == (fault == "no kernel")
