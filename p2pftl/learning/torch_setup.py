@@ -16,8 +16,8 @@ def prepare_torch() -> None:
     Call it before the first tensor operation.
 
     One and two threads give different bits. May be called again at any time; a thread
-    pool that already runs is left as it is. On a GPU: no TensorFloat-32, no algorithms that sum in
-    any order.
+    pool that already runs is left as it is. On a GPU: no TensorFloat-32, and deterministic
+    algorithms; torch warns of an operation that has none.
     """
     _keep_freed_memory()
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # read when the first GPU is used
@@ -27,7 +27,8 @@ def prepare_torch() -> None:
     with contextlib.suppress(RuntimeError):  # can be set once, before any parallel work
         torch.set_num_interop_threads(1)
     # not use_deterministic_algorithms: that also imports the compiler, for a second
-    torch.set_deterministic_debug_mode("error")
+    # not "error": on a GPU that refuses common layers, such as adaptive pooling
+    torch.set_deterministic_debug_mode("warn")
     torch.backends.cudnn.benchmark = False
     torch.backends.cuda.matmul.fp32_precision = "ieee"
     torch.backends.cudnn.allow_tf32 = False  # torch.export fails unless this agrees with the next
