@@ -51,7 +51,7 @@ def predict(
     force: Annotated[bool, typer.Option("--force", help="Overwrite table and masks.")] = False,
     trust: Trust = False,
 ) -> int:
-    """Predict with a trained model; write a table, and masks for segmentation."""
+    """Predict with a trained model on the CPU; write a table, and masks for segmentation."""
     from p2pftl.inference.prediction import predict_files
     from p2pftl.inference.trained_model import load_model, make_write_error
 
