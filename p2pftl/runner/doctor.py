@@ -15,6 +15,7 @@ import numpy as np
 import psutil
 
 from p2pftl import __version__, codes
+from p2pftl.cache_folder import get_cache_folder
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import UsageError
@@ -26,7 +27,6 @@ from p2pftl.optional import format_install_command, list_extras, list_missing_pa
 from p2pftl.params import Vector
 from p2pftl.registry import find_policy
 from p2pftl.rng import make_generator
-from p2pftl.synthetic.sources.thorax import get_cache_folder
 from p2pftl.tasks.interfaces import DataShape, TwinSetup
 
 LOSS_TOLERANCE = 1e-3
@@ -83,7 +83,7 @@ def _describe_machine() -> Iterator[Row]:
     yield "cores", f"{count_usable_cores()} usable"
     free, total = memory.available / 2**30, memory.total / 2**30
     yield "memory", f"{free:.1f} of {total:.1f} GiB free; a container or job may get less"
-    yield "cache", f"{get_cache_folder('')} (P2PFTL_CACHE)"
+    yield "cache", f"{get_cache_folder()} (P2PFTL_CACHE)"
     if find_spec("huggingface_hub"):
         from huggingface_hub import constants
 

@@ -97,7 +97,7 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
         ("task=classification", "task: classification"),
         ("data={use: synthetic_ct}", "task: detection"),
         ("arrivals={}", "no boxes"),
-        ("feature_cache={spill: true}", "for classifiers"),
+        ("feature_cache={memory: 5}", "ever new"),
         ("compute={precision: bf16}", "32 bits"),
         ("compute={device: cuda}", "on the CPU"),
         ("model={adapters: 8}", "its own backbone"),

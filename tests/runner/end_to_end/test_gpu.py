@@ -55,7 +55,7 @@ CASES: dict[str, dict[str, Any]] = {
     "full": {},
     "head": {"transfer": "head"},
     "head-of-all-depths": {"transfer": "head", "model": {"embedding": "all"}},
-    "head-spilled": {"transfer": "head", "feature_cache": {"memory": 0, "spill": True}},
+    "head-uncached": {"transfer": "head", "feature_cache": {"memory": 0}},
     "adapters": {"transfer": "adapters", "model": {"adapters": 4}},
     "fedprox": {"transfer": "fedprox"},
     "mobilenet": {"model": "mobilenet_v3_small", "transfer": "fedbn"},
