@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Literal
 
@@ -32,6 +32,7 @@ class ParameterLayout:
         channels_last: whether a convolution's weight [O, I, H, W] is stored as O, H, W, I, and
             [O, I, D, H, W] as O, D, H, W, I, the order that the kernels for channels-last images
             use
+        frozen: number of the model's elements that no twin trains, and that are not in the vector
     """
 
     names: tuple[str, ...]
@@ -39,6 +40,7 @@ class ParameterLayout:
     kinds: tuple[TensorKind, ...]
     groups: tuple[int, ...]
     channels_last: bool = False
+    frozen: int = 0
 
     @cached_property
     def spans(self) -> tuple[tuple[int, int], ...]:
@@ -81,6 +83,14 @@ class ParameterLayout:
             else:
                 joined.append((start, stop))
         return tuple(joined)
+
+    def keep(self, names: Iterable[str]) -> ParameterLayout:
+        """Return the layout of the tensors `names` alone; all others count as frozen."""
+        wanted = frozenset(names)
+        entries = zip(self.names, self.shapes, self.kinds, self.groups, strict=True)
+        names, shapes, kinds, groups = zip(*(e for e in entries if e[0] in wanted), strict=True)
+        kept = ParameterLayout(names, shapes, kinds, groups, self.channels_last)
+        return replace(kept, frozen=self.frozen + self.size - kept.size)
 
     def names_in_groups(self, first: int, last: int | None = None) -> tuple[str, ...]:
         """Return the names in the layer groups first..last (inclusive); None: up to the head."""

@@ -28,6 +28,7 @@ class ExportFormat(StrEnum):
     torch = "torch"
     torchscript = "torchscript"
     onnx = "onnx"
+    safetensors = "safetensors"
 
 
 class TrackerName(StrEnum):

@@ -209,7 +209,7 @@ def _format_sample_key(sample: Sample) -> str:
 def _describe_initial_weights(scenario: Scenario) -> str:
     """Return a digest of the source task and what is taken from it, else of the weights file."""
     if scenario.source is None:
-        return _hash_weights_file(scenario.weights)
+        return scenario.model.sha256 or _hash_weights_file(scenario.weights)
     task = _hash_parts([dump_scenario(load_source_task(scenario))])
     return f"{task} {scenario.source.model} {scenario.source.head}"
 

@@ -36,6 +36,7 @@ from p2pftl.scenario.methods import (
 )
 from p2pftl.scenario.parsing.overrides import apply_overrides, set_value
 from p2pftl.scenario.parsing.yaml_text import Document, read_document
+from p2pftl.scenario.pretraining import pin_scenario
 from p2pftl.scenario.schema import NAME_PATTERN, Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
 
@@ -393,7 +394,7 @@ def _prepare_cell_scenario(scenario: Scenario, file: Path, settings: Sequence[st
     has_models = "models" in apply_overrides(read_document(file), settings).value
     models = scenario.models if has_models else "none"
     return replace(
-        scenario,
+        pin_scenario(scenario),
         local_baseline=False,
         variants={},
         seeds=(),

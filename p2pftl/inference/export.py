@@ -12,16 +12,18 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors.numpy import save
 from torch import Tensor, nn
 
 from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.inference.trained_model import TrainedModel, make_write_error
+from p2pftl.learning.networks.model_file import CARD_KEY, encode_card
 from p2pftl.optional import require_extra
-from p2pftl.runner.model_card import CARD_KEY
 from p2pftl.tasks.probes import TOLERANCE
 
+COMPLETE_FOLDER = "complete"
 TRACED_BATCH = 2  # not the number of probe images, so that a fixed batch size shows
 
 Conversion = tuple[bytes, Callable[[Tensor], Any]]
@@ -44,6 +46,8 @@ def export_model(model: TrainedModel, format: str, folder: Path) -> tuple[Path, 
     """
     if format == "onnx":
         require_extra("onnx", "the ONNX export")
+    if format == "safetensors" and folder.resolve() == model.path.parent.resolve():
+        folder /= COMPLETE_FOLDER  # not in the place of the model itself
     file = folder / f"{model.path.stem}{FORMATS[format][0]}"
     try:
         make_private_folder(folder)
@@ -114,6 +118,12 @@ def _convert_to_onnx(network: nn.Module, example: Tensor, model: TrainedModel) -
     return content, answer
 
 
+def _convert_to_safetensors(network: nn.Module, example: Tensor, model: TrainedModel) -> Conversion:
+    """Return one model file with the frozen layers, and LoRA merged."""
+    card = {key: value for key, value in model.card.items() if key != "backbone"}
+    return save(dict(model.tensors), encode_card(card, model.tensors)), network
+
+
 @contextmanager
 def _silence_converters() -> Iterator[None]:
     """Hide their advice to developers; whether the result is right is checked afterwards."""
@@ -130,4 +140,5 @@ FORMATS: dict[str, tuple[str, Callable[[nn.Module, Tensor, TrainedModel], Conver
     "torch": (".pt2", _convert_to_torch),
     "torchscript": (".pt", _convert_to_torchscript),
     "onnx": (".onnx", _convert_to_onnx),
+    "safetensors": (".safetensors", _convert_to_safetensors),
 }

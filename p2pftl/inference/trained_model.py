@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -10,15 +9,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from safetensors import SafetensorError, safe_open
-
 from p2pftl import codes
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError, suggest_name
 from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.params import Vector
 from p2pftl.policy_files import CODE_FOLDER, find_policy_file
 from p2pftl.results.summary import SUMMARY_FILE
-from p2pftl.runner.model_card import CARD_FORMAT, CARD_KEY, hash_tensors
 from p2pftl.runner.run_folder import MODELS_FOLDER
 from p2pftl.scenario.architecture import read_architecture
 from p2pftl.scenario.checks.model_card import check_card, check_card_for_task
@@ -139,7 +136,8 @@ def load_model(path: Path, trust: bool = False) -> TrainedModel:
         P2pftlError: E501 if it is no model file, E502 if it is damaged or answers otherwise than in
             its run, E505 if it is of another version, E139 if its code is missing or not trusted
     """
-    card, tensors = _read_model_file(path)
+    card, tensors = read_model_file(path)
+    check_card(card, str(path))
     size, folder = card["input"]["size"] or 0, _find_code_folder(path)
     try:
         _announce_code(card, folder)
@@ -226,29 +224,3 @@ def make_write_error(path: Path, error: OSError) -> CheckpointError:
     return CheckpointError(
         codes.OUTPUT_NOT_WRITABLE, problem, where=str(path), fix="choose another place for it"
     )
-
-
-def _read_model_file(path: Path) -> tuple[dict[str, Any], dict[str, Vector]]:
-    card: Any = None
-    if path.is_file():
-        with (
-            suppress(OSError, SafetensorError, TypeError, ValueError, RecursionError),
-            safe_open(path, "np") as f,
-        ):
-            tensors = {name: f.get_tensor(name) for name in f.keys()}  # noqa: SIM118 (no mapping)
-            card = json.loads((f.metadata() or {}).get(CARD_KEY, "null"))
-    if not isinstance(card, dict):
-        fix = "give a file such as RUN/models/ct-01.safetensors"
-        raise CheckpointError(
-            codes.RUN_NOT_FOUND, "is no model file of p2pftl", where=str(path), fix=fix
-        )
-    if card.get("format") != CARD_FORMAT:
-        fix = f"read it with p2pftl {card.get('version')}"
-        raise CheckpointError(
-            codes.INCOMPATIBLE_VERSION, "is of another version", where=str(path), fix=fix
-        )
-    if card.get("digest") != hash_tensors(tensors):
-        problem = "its parameters do not have the digest that it names"
-        raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix="copy it again")
-    check_card(card, str(path))
-    return card, tensors

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Interval, Le, Lt
 
 from p2pftl import codes
+from p2pftl.cache_folder import get_cache_folder
 from p2pftl.errors import ScenarioError
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.policy_files import NetworkFile, OwnFunction
@@ -19,6 +21,15 @@ Backbone = Literal[
     "compact", "squeezenet1_1", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"
 ]
 Embedding = Literal["last", "all"]
+WindowName = Literal["lung", "soft_tissue", "bone", "brain", "liver"]
+CT_WINDOWS: dict[WindowName, tuple[float, float]] = {
+    "lung": (-600.0, 1500.0),
+    "soft_tissue": (40.0, 400.0),
+    "bone": (400.0, 1800.0),
+    "brain": (40.0, 80.0),
+    "liver": (60.0, 160.0),
+}
+"""Centre and width in HU of the windows that radiologists use."""
 Precision = Literal["fp32", "bf16"]
 Device = Literal["cpu", "cuda"]
 CLASSIFICATION_METRICS = MetricSet(
@@ -43,8 +54,8 @@ class ModelSpec:
         backbone: network from torchvision; `squeezenet1_1_linear`, which lacks the ReLU after its
             last layer; or `compact`, our own small one
         weights: initial weights: null (random, from the seed), a path ending in .safetensors, or
-            the name of torchvision weights, such as IMAGENET1K_V1 (the only case that downloads
-            anything); adapters always start random
+            the name of torchvision weights, such as DEFAULT, which are downloaded; adapters always
+            start random
         adapters: channels inside the adapter in front of every layer group except the first and the
             head; 0: no adapters
         head: whether to take the head from the weights too, if it has the right number of classes;
@@ -52,6 +63,10 @@ class ModelSpec:
         embedding: input of the head: `last` is the output of the last layer group before it; `all`
             is the mean over the image of the output of every group, scaled to a root mean square of
             1, and the head is one linear layer (Head2Toe, Evci et al. 2022)
+        windows: CT windows, one for each input channel: lung, soft_tissue, bone, brain, liver, or
+            [centre, width] in HU; empty: every channel gets `data.window`
+        sha256: SHA-256 of the file with the initial weights; other weights are refused. A run
+            writes it into its scenario
         volume_slices: slices of an input if it is a volume, else 0; not a key of the file
         image_size: side of the images in pixels; not a key of the file
     """
@@ -61,6 +76,10 @@ class ModelSpec:
     adapters: Annotated[int, Interval(ge=0, le=1024)] = 0
     head: bool = False
     embedding: Embedding = "last"
+    windows: tuple[WindowName | tuple[float, Annotated[float, Gt(0)]], ...] = field(
+        default=(), kw_only=True
+    )
+    sha256: str | None = field(default=None, kw_only=True)
     volume_slices: int = field(default=0, kw_only=True, metadata={"key": False})
     image_size: int = field(default=0, kw_only=True, compare=False, metadata={"key": False})
     metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
@@ -69,6 +88,23 @@ class ModelSpec:
     def body(self) -> str:
         """Name of the network whose weights fit this one."""
         return "squeezenet1_1" if self.backbone == "squeezenet1_1_linear" else self.backbone
+
+    @property
+    def is_pretrained(self) -> bool:
+        """Whether the initial weights are known to come from earlier training."""
+        return self.weights is not None
+
+    @property
+    def window_ranges(self) -> list[tuple[float, float]]:
+        """Lowest and highest HU of each of `windows`."""
+        windows = (CT_WINDOWS[part] if isinstance(part, str) else part for part in self.windows)
+        return [(centre - width / 2, centre + width / 2) for centre, width in windows]
+
+    @property
+    def covering_window(self) -> tuple[float, float]:
+        """Centre and width of the smallest window that holds all `windows`; images come in it."""
+        lows, highs = zip(*self.window_ranges, strict=True)
+        return (min(lows) + max(highs)) / 2, max(highs) - min(lows)
 
     def get_input_shape(self, size: int) -> tuple[int, ...]:
         """Return the shape of a grey input whose slices are `size` pixels wide, without batch."""
@@ -90,8 +126,8 @@ class CustomModelSpec(ModelSpec):
         layers: names of the modules that the layer groups begin with, input first; the last one is
             the head. Empty: at most 6 groups, in the order in which the layers are used
         mean: mean of the images that the network expects, from 0 to 1, per input channel; null:
-            ImageNet's for three channels, else 0.5
-        std: their standard deviation; null: ImageNet's for three channels, else 0.35
+            that of its `pretrained_cfg` (timm), else ImageNet's for three channels, else 0.5
+        std: their standard deviation; null: likewise, and 0.35 at last
         output: which output holds the logits if the network returns several, a number or a name
         arguments: arguments of the class or function, as a JSON object; not a key of the file,
             which has them beside the other keys
@@ -109,24 +145,82 @@ class CustomModelSpec(ModelSpec):
     file: NetworkFile | None = field(default=None, metadata={"key": False})
 
     def __post_init__(self) -> None:
-        """Check that `mean` and `std` are for the same channels.
+        _check_normalisation(self.mean, self.std)
 
-        Raises:
-            ScenarioError: E118
-        """
-        lengths = {len(values) for values in (self.mean, self.std) if values is not None}
-        if 0 in lengths or len(lengths - {1}) > 1:
-            raise ScenarioError(
-                codes.OUT_OF_RANGE,
-                "mean and std must have one number for each channel, or one for all",
-                fix="for example mean: [0.5], std: [0.25]",
-            )
+    @property
+    def is_pretrained(self) -> bool:
+        arguments = json.loads(self.arguments)
+        return bool(self.weights or arguments.get("pretrained"))
 
     @property
     def call(self) -> str:
         """The network with its arguments, such as `my_file:MyNet(width=8)`."""
         arguments = ", ".join(f"{key}={value}" for key, value in json.loads(self.arguments).items())
         return f"{self.backbone}({arguments})"
+
+
+@dataclass(frozen=True)
+class PretrainedSpec(ModelSpec):
+    """A backbone of timm, transformers or torchvision, under a new linear head.
+
+    Attributes:
+        backbone: OWNER/NAME on the Hugging Face Hub, or a name of torchvision; not a key of the
+            file, which calls it `use`
+        weights: .safetensors file to take instead of the hub's; for torchvision also the name of
+            its weights, such as DEFAULT, or null for random ones
+        adapters: always 0; not a key of the file
+        head: whether to take the head from the weights too, which must be a model of p2pftl
+        embedding: input of the head: `all` is the mean over the image at several depths, `last`
+            the backbone's own output
+        revision: branch, tag or commit on the hub; a run writes the commit into its scenario
+        config_file: config.json to take instead of the hub's
+        size: side in pixels to which images are resized; null: that of the model's configuration
+        mean: mean per input channel, from 0 to 1; null: that of the model's configuration
+        std: standard deviation per input channel; null: that of the model's configuration
+        architecture: content of its config.json, once it is read; not a key of the file
+        hub_files: config.json and weights in the hub's cache; not a key of the file
+        sets_data_size: whether `data.size` is to become `size`; not a key of the file
+    """
+
+    backbone: str = field(default="", metadata={"key": False})  # type: ignore[assignment]
+    adapters: int = field(default=0, metadata={"key": False})
+    embedding: Embedding = "all"
+    revision: str | None = None
+    config_file: str | None = None
+    size: Annotated[int, Interval(ge=16, le=2048)] | None = None
+    mean: tuple[float, ...] | None = None
+    std: tuple[Annotated[float, Gt(0)], ...] | None = None
+    architecture: str = field(default="{}", repr=False, metadata={"key": False})
+    hub_files: tuple[str, ...] = field(default=(), compare=False, metadata={"key": False})
+    sets_data_size: bool = field(default=False, compare=False, metadata={"key": False})
+
+    def __post_init__(self) -> None:
+        _check_normalisation(self.mean, self.std)
+
+    @property
+    def is_torchvision(self) -> bool:
+        """Whether the name is one of torchvision, and not of a hub or a folder."""
+        return "/" not in self.backbone
+
+    @property
+    def is_pretrained(self) -> bool:
+        return self.weights is not None or not self.is_torchvision
+
+    @property
+    def checkpoint(self) -> str | None:
+        """The weights: `weights`, else the hub's file; None before that is fetched."""
+        return self.weights or (self.hub_files[1] if self.hub_files[1:] else None)
+
+
+def _check_normalisation(mean: tuple[float, ...] | None, std: tuple[float, ...] | None) -> None:
+    """Raise E118 unless `mean` and `std` are for the same channels."""
+    lengths = {len(values) for values in (mean, std) if values is not None}
+    if 0 in lengths or len(lengths - {1}) > 1:
+        raise ScenarioError(
+            codes.OUT_OF_RANGE,
+            "mean and std must have one number for each channel, or one for all",
+            fix="for example mean: [0.5], std: [0.25]",
+        )
 
 
 @dataclass(frozen=True)
@@ -256,8 +350,20 @@ class FeatureCache:
         disk: whether to keep what a pretrained, frozen backbone makes of each image on disk, for
             later runs, seeds and methods: in the folder `features` of $P2PFTL_CACHE, else of
             ~/.cache/p2pftl. Features are patient data
+        site_folder: the folder to use instead at a site of a live run; not a key of the file
     """
 
     cache: bool = True
     memory: Annotated[float, Interval(ge=0, le=1_000_000)] = 1000.0
     disk: bool = True
+    site_folder: str = field(default="", compare=False, metadata={"key": False})
+
+
+def find_feature_folder(model: ModelSpec, settings: FeatureCache) -> Path | None:
+    """Return where the features of a frozen backbone are kept on disk, None for nowhere.
+
+    Those of a random backbone would serve one seed only.
+    """
+    if not (model.is_pretrained and settings.cache and settings.disk):
+        return None
+    return get_cache_folder(settings.site_folder) / "features"

@@ -66,7 +66,7 @@ class CachedFeatures:
     ) -> None:
         self.network, self.stats = network, CacheStats()
         self.memory = MemoryStore(round(settings.memory * _MEGABYTE) * settings.cache, self.stats)
-        self._folder = folder if settings.cache and settings.disk else None
+        self._folder = folder
         self._frozen: dict[int, tuple[Ranges, Vector, bytes]] = {}
         self._image_keys: dict[Hashable, list[bytes]] = {}
         self._probes: dict[Hashable, Tensor] = {}

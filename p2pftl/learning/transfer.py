@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import re
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol
+from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol, final
 
 from annotated_types import Ge, Interval, Le
 
@@ -22,7 +22,7 @@ from p2pftl.errors import ScenarioError
 from p2pftl.params import ParameterLayout
 
 if TYPE_CHECKING:
-    from torch import Tensor
+    from torch import Tensor, nn
 
 _ADAPTER_NAME = re.compile(r"(?:^|\.)adapter\d+\.")  # set by p2pftl.learning.networks.adapters
 _LR_DECAY = 2.6  # of the learning rate from one layer group to the next (Howard and Ruder 2018)
@@ -107,23 +107,75 @@ class Full(Transfer):
         return TrainingPlan((Phase(layout.names),), layout.names)
 
 
+class PartialTransfer(Transfer):
+    """Base class of the policies that train and share the same few parameters in every round.
+
+    The others are frozen for the whole run, so they are no part of a twin's vector: a process holds
+    them once, and so does a run folder. The head is always trained.
+    """
+
+    @abstractmethod
+    def select(self, layout: ParameterLayout) -> Iterable[str]:
+        """Return the names of the trained parameters below the head.
+
+        Raises:
+            ScenarioError: E118 if the model does not have the layers that the policy needs
+        """
+        ...
+
+    def add_layers(self, module: nn.Module, layout: ParameterLayout, example: Tensor) -> bool:
+        """Add the policy's own layers to a network that has its weights; return whether it did.
+
+        Args:
+            example: an input of the module
+        """
+        return False
+
+    @final
+    def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
+        chosen = {*self.select(layout), *layout.names_in_groups(layout.depth - 1)}
+        trained = tuple(name for name in layout.names if name in chosen)
+        return TrainingPlan((Phase(trained),), trained)
+
+
 @dataclass(frozen=True)
-class Head(Transfer):
+class Head(PartialTransfer):
     """Train and share only the head; the features do not change (linear probe)."""
 
-    def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
-        head = layout.names_in_groups(layout.depth - 1)
-        return TrainingPlan((Phase(head),), head)
+    def select(self, layout: ParameterLayout) -> Iterable[str]:
+        return ()
 
 
 @dataclass(frozen=True)
-class Adapters(Transfer):
+class LastBlocks(PartialTransfer):
+    """Train and share the head and the last blocks of the backbone.
+
+    Attributes:
+        blocks: number of layer groups below the head; of a pretrained network each residual or
+            transformer block is one
+    """
+
+    blocks: Annotated[int, Ge(1)] = 1
+
+    def select(self, layout: ParameterLayout) -> Iterable[str]:
+        if self.blocks >= layout.depth:
+            raise ScenarioError(
+                codes.OUT_OF_RANGE,
+                f"the model has only {layout.depth - 1} layer groups below its head",
+                where=f"transfer.blocks = {self.blocks}",
+                fix="use fewer, or transfer: full",
+            )
+        return layout.names_in_groups(layout.depth - 1 - self.blocks)
+
+
+@dataclass(frozen=True)
+class Adapters(PartialTransfer):
     """Train and share only the adapters and the head.
 
     The backbone does not change, nor do its norm statistics (Houlsby et al. 2019).
     """
 
-    def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
+    def select(self, layout: ParameterLayout) -> Iterable[str]:
         adapters = find_adapters(layout)
         if not adapters:
             raise ScenarioError(
@@ -131,9 +183,26 @@ class Adapters(Transfer):
                 "transfer: adapters: the model has no adapters",
                 fix="add them, for example model: {adapters: 8}",
             )
-        chosen = frozenset((*adapters, *layout.names_in_groups(layout.depth - 1)))
-        trained = tuple(name for name in layout.names if name in chosen)
-        return TrainingPlan((Phase(trained),), trained)
+        return adapters
+
+
+@dataclass(frozen=True)
+class Trainable:
+    """The settings of a run that decide which parameters of its network can ever change.
+
+    Attributes:
+        adapts: whether twins may adapt to a changed scanner, see `plan_adaptation`
+    """
+
+    transfer: Transfer = Full()
+    adapts: bool = False
+
+    def list_names(self, layout: ParameterLayout) -> tuple[str, ...]:
+        """Return the names of the tensors that belong in a twin's vector."""
+        if not isinstance(self.transfer, PartialTransfer):
+            return layout.names
+        plans = [self.transfer.plan(0, layout), *[plan_adaptation(layout)] * self.adapts]
+        return tuple(name for plan in plans for phase in plan.phases for name in phase.trained)
 
 
 @dataclass(frozen=True)

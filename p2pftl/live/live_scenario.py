@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import PretrainedSpec
 from p2pftl.live.membership.consent import LOCAL_KEYS
 from p2pftl.live.membership.federation_file import Outline
 from p2pftl.params import count_elements
@@ -30,6 +31,7 @@ SIMULATED_KEYS = ("incidents", "attacks", "links", "device", "arrivals", "local_
 ASYNCHRONOUS_DEADLINE = 60.0  # s; nobody waits, so it only says when a site counts as absent
 ROUND_TRIPS_PER_DEADLINE = 6  # three roll calls of secure aggregation fit into one deadline
 OUTLINED_ROUNDS = 1000
+SITE_CACHE = "cache"
 
 
 def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
@@ -50,6 +52,10 @@ def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
     for key in {*SIMULATED_KEYS, *LOCAL_KEYS}:
         del values[key]
     values["evaluate"]["recovery_threshold"] = None
+    model = scenario.model
+    if isinstance(model, PretrainedSpec) and model.hub_files:  # no site asks the hub
+        config_file = model.config_file or model.hub_files[0]
+        values["model"] |= {"config_file": config_file, "weights": model.checkpoint}
     force_safe_settings(values)
     return values, notes
 
@@ -68,7 +74,7 @@ def load_values(values: Mapping[str, Any], path: Path) -> Scenario:
         ScenarioError: E645 if the scenario cannot run live, and the errors of `load_scenario`
     """
     document = parse_yaml(dump_yaml(values), path.name, fixed_place=path.name)
-    scenario = load_scenario(path, document=document)
+    scenario = load_scenario(path, document=document, use_hub=False)
     for key, problem, fix in _find_obstacles(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
     return scenario
@@ -110,12 +116,22 @@ def outline_plan(plan: Plan) -> Outline:
 
 
 def make_live_factory(
-    plan: Plan, keys: KeyStore, outline: Outline, previews: Path | None = None
+    plan: Plan,
+    keys: KeyStore,
+    outline: Outline,
+    previews: Path | None = None,
+    site: Path | None = None,
 ) -> ParticipantFactory:
-    """Return the factory of a plan's participants, whose messages are always encrypted."""
+    """Return the factory of a plan's participants, whose messages are always encrypted.
+
+    Args:
+        site: folder of the site, which then holds the cached features
+    """
     factory = plan.make_participant_factory(previews, keys)
+    cache = "" if site is None else str(site.absolute() / SITE_CACHE)
     return replace(
         factory,
+        feature_cache=replace(factory.feature_cache, site_folder=cache),
         settings=replace(factory.settings, encrypt=True),
         round_trip=outline.deadline / ROUND_TRIPS_PER_DEADLINE,
     )

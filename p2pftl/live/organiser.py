@@ -11,8 +11,11 @@ from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import safetensors.numpy
+
 from p2pftl import codes
 from p2pftl.errors import UsageError, suggest_name
+from p2pftl.learning.networks.model_file import read_card, read_model_file
 from p2pftl.live.live_scenario import make_live_values, outline_plan
 from p2pftl.live.membership.cards import Card, MemberList, Members, check_cards
 from p2pftl.live.membership.consent import ConsentStore, find_paths
@@ -147,9 +150,11 @@ def _bundle_files(values: dict[str, Any], scenario: Scenario) -> dict[str, bytes
     files = {f"{CODE_FOLDER}/{file.stem}.py": file.source for file in find_policy_files(scenario)}
     for number, (path, text) in enumerate(list(find_paths(values))):
         if os.path.isfile(text):
-            name, content = re.sub(r"[^\w.-]", "_", Path(text).name)[-100:], Path(text).read_bytes()
+            name, content = re.sub(r"[^\w.-]", "_", Path(text).name)[-100:], _read_file(Path(text))
         else:
             name, content = f"{text}.safetensors", _download_weights(scenario)
+        if path == ("model", "weights"):
+            values["model"]["sha256"] = hashlib.sha256(content).hexdigest()
         entry = f"files/{name}" if f"files/{name}" not in files else f"files/{number}-{name}"
         files[entry] = content
         holder: Any = values
@@ -157,6 +162,13 @@ def _bundle_files(values: dict[str, Any], scenario: Scenario) -> dict[str, bytes
             holder = holder[key]
         holder[path[-1]] = entry
     return files
+
+
+def _read_file(path: Path) -> bytes:
+    """Return the content of a file; a twin's model gets the frozen layers that lie beside it."""
+    if "backbone" in (read_card(path) or ()):
+        return safetensors.numpy.save(read_model_file(path)[1])
+    return path.read_bytes()
 
 
 def _download_weights(scenario: Scenario) -> bytes:

@@ -138,7 +138,8 @@ def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding
     yield Finding(name, f"{counts} images of {patients}; {', '.join(classes)}")
     yield from (Finding(name, note, "note") for note in plan.catalogue.notes)
     keys = KeyFolder(admission.members.make_key_ring(), folder=admission.site.keys_folder)
-    twin = make_live_factory(plan, keys, admission.file.terms.outline)(name)
+    outline, folder = admission.file.terms.outline, admission.site.folder
+    twin = make_live_factory(plan, keys, outline, site=folder)(name)
     assert isinstance(twin, Twin)
     twin.handle(0.0, protocol_io.RoundDue())
     began = time.monotonic()

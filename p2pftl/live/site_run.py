@@ -398,5 +398,5 @@ class _SiteRun:
         for event in earlier:
             if event.twin == name:
                 tally(event)
-        factory = make_live_factory(plan, keys, self.admission.file.terms.outline)
+        factory = make_live_factory(plan, keys, self.admission.file.terms.outline, site=site.folder)
         return Occupant(self.hosts.by_name[name], factory, tally)

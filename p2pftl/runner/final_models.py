@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Collection, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Set
+from dataclasses import dataclass
 from functools import partial
+from operator import call
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +16,14 @@ from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.errors import CheckpointError
-from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.networks.model_file import (
+    BACKBONE_FOLDER,
+    encode_card,
+    hash_tensors,
+    name_backbone_file,
+)
 from p2pftl.params import Ranges, Vector, gather_ranges
 from p2pftl.results.formatting import format_bytes
-from p2pftl.runner.model_card import encode_card
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
 from p2pftl.simulation.interfaces import ModelSource
@@ -31,12 +37,26 @@ from p2pftl.strategies.knowledge.policies import (
     StatisticsHead,
     strip_extra_layout,
 )
-from p2pftl.tasks.interfaces import DataShape
 from p2pftl.tasks.model_info import read_constants
 from p2pftl.tasks.probes import record_answers
 
 EXTENSION_FOLDERS = {PROXY_PREFIX: "proxy", EXPERTS_PREFIX: "experts"}
 BEST_FOLDER = "best"
+MAX_REPEATED_BYTES = 1_000_000
+"""Frozen layers up to this size are in the file of each twin."""
+
+
+@dataclass(frozen=True)
+class FrozenPart:
+    """The frozen parameters and constant buffers of a network, as the twins' files get them.
+
+    Attributes:
+        tensors: those that each file holds
+        digest: of those that lie in a file of their own, None if there is no such file
+    """
+
+    tensors: Mapping[str, Vector]
+    digest: str | None = None
 
 
 def save_final_models(
@@ -45,7 +65,7 @@ def save_final_models(
     executor: ModelSource,
     folder: Path,
     cards: Mapping[str, Mapping[str, Any]],
-    constants: Mapping[str, Vector],
+    frozen: FrozenPart,
     run_digest: str | None,
 ) -> float | None:
     """Write the last model of each twin as a safetensors file.
@@ -56,7 +76,7 @@ def save_final_models(
         plan: plan of the run; `scenario.models` says which parameters are saved
         living: names of the twins that were not lost
         cards: twin -> what its files say of themselves, from `describe_models`
-        constants: what all files hold besides, from `find_pretrained_constants`
+        frozen: what all files hold or name besides, from `store_frozen_layers`
         run_digest: digest of the run; None before its end, when twins may be busy with a local
             training and are not asked for their answers
 
@@ -70,7 +90,7 @@ def save_final_models(
     """
     saved_names = _select_saved_names(plan)
     is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
-    probe = partial(record_answers, plan.scenario.task, _get_data_shape(plan))
+    probe = partial(record_answers, plan.scenario.task, plan.data_shape)
     distance = _ConsensusDistance(_find_compared_ranges(plan))
     attackers = list_attackers(plan.scenario.attacks)
     for twin in living:
@@ -85,8 +105,9 @@ def save_final_models(
         for (place, model), recorded in zip(models.items(), answers, strict=False):
             saved = _select_tensors(plan, model, saved_names)
             card = {**cards[twin], "run_digest": run_digest, "answers": recorded}
+            card |= {"backbone": frozen.digest} if frozen.digest else {}
             try:
-                _save_model({**saved, **constants}, twin, place, card)
+                _save_model({**saved, **frozen.tensors}, twin, place, card)
             except OSError as error:
                 size = len(living) * len(models) * sum(part.nbytes for part in saved.values())
                 raise _make_disk_error(folder, size, error) from error
@@ -104,17 +125,34 @@ def _find_compared_ranges(plan: Plan) -> Ranges:
     return plan.layout.ranges(compared)
 
 
-def _get_data_shape(plan: Plan) -> DataShape:
-    return DataShape(plan.catalogue.classes, plan.scenario.data.source.size, plan.scenario.model)
+def store_frozen_layers(
+    plan: Plan, folder: Path, run_with_torch: Callable[[Callable[[], Any]], Any] = call
+) -> FrozenPart:
+    """Write the frozen layers of a run's network once for all twins, unless they are small.
 
+    Args:
+        folder: the folder of the models
+        run_with_torch: calls a function in a process that has torch, by default in this one
 
-def find_pretrained_constants(plan: Plan) -> dict[str, Vector]:
-    """Return what is frozen in a network that began with `model.weights`: no seed restores it."""
+    Raises:
+        CheckpointError: E509, if the file cannot be written
+    """
     scenario = plan.scenario
-    is_own = isinstance(scenario.model, CustomModelSpec) or scenario.task.describe_network()
-    if scenario.models != "all" or scenario.model.weights is None or not is_own:
-        return {}
-    return read_constants(scenario.task, _get_data_shape(plan), scenario.seed)
+    if scenario.models != "all" or not plan.has_constants:
+        return FrozenPart({})
+    constants = run_with_torch(
+        partial(read_constants, scenario.task, plan.data_shape, scenario.seed)
+    )
+    size = sum(tensor.nbytes for tensor in constants.values())
+    if size <= MAX_REPEATED_BYTES:
+        return FrozenPart(constants)
+    digest = hash_tensors(constants)
+    try:
+        make_private_folder(folder)
+        _write_safetensors(constants, folder / BACKBONE_FOLDER / name_backbone_file(digest), None)
+    except OSError as error:
+        raise _make_disk_error(folder, size, error) from error
+    return FrozenPart({}, digest)
 
 
 def _select_tensors(plan: Plan, vector: Vector, names: Set[str]) -> dict[str, Vector]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import replace
@@ -11,8 +10,8 @@ from typing import Any
 from p2pftl import __version__
 from p2pftl.data.cohort import Cohort, DataSource, Sample
 from p2pftl.data.sources.domains import Domains
-from p2pftl.learning.config import CustomModelSpec, ModelSpec
-from p2pftl.params import Vector
+from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
+from p2pftl.learning.networks.model_file import CARD_FORMAT
 from p2pftl.results.privacy import describe_guarantee
 from p2pftl.results.run_state import RunState
 from p2pftl.results.suspicion import abbreviate_names
@@ -20,9 +19,6 @@ from p2pftl.scenario.checks.attacks import describe_attacks
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
 from p2pftl.strategies.knowledge.experts import Experts
-
-CARD_KEY = "p2pftl"  # one entry, because safetensors writes several in random order
-CARD_FORMAT = 1
 
 
 def describe_models(plan: Plan) -> dict[str, dict[str, Any]]:
@@ -37,6 +33,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, Any]]:
     sections = dump_sections(scenario, ("task", "model"))
     for section in sections.values():
         section.pop("weights", None)
+        section.pop("config_file", None)
     shared = {
         "format": CARD_FORMAT,
         "version": __version__,
@@ -45,6 +42,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, Any]]:
         "synthetic": plan.catalogue.synthetic,
         "network": scenario.network,
         **sections,
+        **_describe_architecture(scenario.model),
         "torchvision": _name_torchvision_call(plan),
         "outputs": dict(scenario.task.describe_outputs(plan.target_scale)),
         "caveats": _list_caveats(plan),
@@ -70,17 +68,11 @@ def complete_cards(
     }
 
 
-def encode_card(card: Mapping[str, Any], tensors: Mapping[str, Vector]) -> dict[str, str]:
-    """Return the metadata of a safetensors file that holds `tensors`."""
-    return {CARD_KEY: json.dumps({**card, "digest": hash_tensors(tensors)})}
-
-
-def hash_tensors(tensors: Mapping[str, Vector]) -> str:
-    """Return the SHA-256 of names and values, in the order of the names."""
-    digest = hashlib.sha256()
-    for name in sorted(tensors):
-        digest.update(name.encode() + tensors[name].tobytes())
-    return digest.hexdigest()
+def _describe_architecture(model: ModelSpec) -> dict[str, Any]:
+    """Return the configuration of a pretrained backbone, so that loading needs no hub."""
+    if not isinstance(model, PretrainedSpec):
+        return {}
+    return {"architecture": json.loads(model.architecture)}
 
 
 def _describe_inputs(plan: Plan) -> dict[str, dict[str, Any]]:
@@ -115,13 +107,13 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
 def _name_torchvision_call(plan: Plan) -> dict[str, Any] | None:
     """Return name and arguments for `torchvision.models.get_model`, None for another network."""
     model, arguments = plan.scenario.model, {"num_classes": len(plan.catalogue.classes)}
-    if plan.scenario.task.describe_network():
+    if plan.scenario.task.describe_network() or model.windows:
         return None
     if isinstance(model, CustomModelSpec):
         package, _, name = model.backbone.partition(":")
         is_theirs = package.startswith("torchvision.models") and name.islower()
         return {"name": name, **arguments, **json.loads(model.arguments)} if is_theirs else None
-    is_plain = replace(model, weights=None, head=False) == ModelSpec(model.backbone)
+    is_plain = replace(model, weights=None, head=False, sha256=None) == ModelSpec(model.backbone)
     is_theirs = is_plain and model.backbone == model.body != "compact"
     return {"name": model.backbone, **arguments} if is_theirs else None
 

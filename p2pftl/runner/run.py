@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +48,7 @@ from p2pftl.runner.source_task import SourceStage
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.scenario.pretraining import describe_feature_folder
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
 from p2pftl.simulation import processes
@@ -499,7 +501,7 @@ def _format_closing_lines(
     early_stop = outcome.summary.last_state.describe_early_stop()
     warnings = outcome.summary.last_state.list_robustness_warnings()
     if plan := outcome.summary.last_state.plan:
-        warnings += list_noise_warnings(plan.facts)
+        warnings += [*plan.facts["model"].get("notes", ()), *list_noise_warnings(plan.facts)]
     notes = (*document["data_notes"], early_stop, *outcome.notes, *warnings)
     yield from (f"note {note}" for note in notes if note)
 
@@ -547,6 +549,8 @@ def show_plan(scenario: Scenario) -> int:
     security = f"{scenario.security.describe()}; update filter {'on' if filters else 'off'}"
     method = describe_method(dump_method(scenario))
     print_plan(create_planned_event(plan), method=method, packing=packing, security=security)
+    if features := describe_feature_folder(scenario, plan.layout):
+        print_text(features)
     return DONE
 
 
@@ -608,7 +612,6 @@ def rebuild_report(path: Path) -> int:
 
 def _collect_versions() -> dict[str, str]:
     versions = {"p2pftl": __version__, "python": platform.python_version()}
-    return versions | {
-        name: version(name)
-        for name in ("torch", "torchvision", "ray", "numpy", "networkx", "pydicom")
-    }
+    names = ["torch", "torchvision", "ray", "numpy", "networkx", "pydicom"]
+    names += [name for name in ("timm", "transformers", "peft") if find_spec(name)]
+    return versions | {name: version(name) for name in names}

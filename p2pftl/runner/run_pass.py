@@ -12,7 +12,6 @@ from typing import Any
 from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.errors import P2pftlError
 from p2pftl.events import RunFinished, RunPlanned
-from p2pftl.params import Vector
 from p2pftl.results import record, summary
 from p2pftl.results.run_state import RunState
 from p2pftl.runner.checkpoints import (
@@ -25,7 +24,7 @@ from p2pftl.runner.doubt_check import DoubtCheck
 from p2pftl.runner.early_stopping import EarlyStopping
 from p2pftl.runner.event_sinks import DivergedRounds, EventDispatcher, EventSink
 from p2pftl.runner.exchange_check import ExchangeCheck
-from p2pftl.runner.final_models import find_pretrained_constants, save_final_models
+from p2pftl.runner.final_models import FrozenPart, save_final_models, store_frozen_layers
 from p2pftl.runner.model_card import complete_cards, describe_models
 from p2pftl.runner.round_check import RoundCheck
 from p2pftl.runner.run_folder import MODELS_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
@@ -79,6 +78,7 @@ class RunPass:
         on_cluster: whether the executor is a Ray cluster that the run has joined
         has_started: whether the participants have started; an error before that is raised, a later
             one is part of the outcome
+        frozen: the frozen layers, once they are stored; a later pass does not store them again
     """
 
     plan: Plan
@@ -91,6 +91,7 @@ class RunPass:
     resume: bool = False
     on_cluster: bool = False
     has_started: bool = False
+    frozen: FrozenPart | None = None
 
     def run(self, sinks: Sequence[EventSink]) -> PassOutcome:
         """Run to the end, or until something stops it; all results until then are kept.
@@ -212,11 +213,13 @@ class RunPass:
 
         # It reads an image: now, while a failure loses nothing.
         cards = {} if self.plan.scenario.models == "none" else describe_models(self.plan)
-        constants = find_pretrained_constants(self.plan)
+        self.frozen = self.frozen or store_frozen_layers(
+            self.plan, self.folder / MODELS_FOLDER, self.executor.run_with_torch
+        )
 
         def save_models() -> None:
             if self.plan.scenario.models != "none":
-                self._save_models(conductor, complete_cards(cards, flaws.state), constants, None)
+                self._save_models(conductor, complete_cards(cards, flaws.state), None)
 
         with self.interrupts.save_first():
             while True:
@@ -225,9 +228,7 @@ class RunPass:
                 if not conductor.paused:
                     self.interrupts.continue_saving()
                     digest = dispatch.recorder.preview_digest(flaws.make_last_event())
-                    return self._save_models(
-                        conductor, complete_cards(cards, flaws.state), constants, digest
-                    )
+                    return self._save_models(conductor, complete_cards(cards, flaws.state), digest)
                 if early_stopping and (early_end := early_stopping.apply(conductor)):
                     dispatch(early_end)
                 if not saver.is_due():
@@ -241,14 +242,14 @@ class RunPass:
         self,
         conductor: Conductor,
         cards: dict[str, dict[str, Any]],
-        constants: dict[str, Vector],
         run_digest: str | None,
     ) -> float | None:
         twins = self.plan.topology.names
         living = [name for name in twins if not conductor.participants[name].lost]
         folder = self.folder / MODELS_FOLDER
+        assert self.frozen is not None
         return save_final_models(
-            self.plan, living, self.executor, folder, cards, constants, run_digest
+            self.plan, living, self.executor, folder, cards, self.frozen, run_digest
         )
 
 

@@ -17,6 +17,7 @@ from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.data.cohort import Sample
 from p2pftl.errors import P2pftlError, ScenarioError, UsageError, suggest_name
+from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.params import Vector
 from p2pftl.results import summary
 from p2pftl.runner.run_folder import MODELS_FOLDER, SCENARIO_FILE, START_WEIGHTS_FOLDER
@@ -270,8 +271,6 @@ def _load_source_model(
     Raises:
         UsageError: E619, if there is no such model
     """
-    from safetensors.numpy import load_file
-
     if model != MEAN_MODEL:
         file = folder / f"{model}.safetensors"
         if not file.is_file():
@@ -281,8 +280,7 @@ def _load_source_model(
                 where=str(folder),
                 fix="take source.model: mean",
             )
-        tensors: dict[str, Vector] = load_file(file)
-        return tensors
+        return read_model_file(file)[1]
     files = sorted(file for file in folder.glob("*.safetensors") if file.stem not in attackers)
     if not files:
         raise UsageError(
@@ -290,9 +288,9 @@ def _load_source_model(
             "no twin of the source task left a model",
             where=str(folder),
         )
-    sums = {name: np.zeros(tensor.shape) for name, tensor in load_file(files[0]).items()}
+    sums = {name: np.zeros(tensor.shape) for name, tensor in read_model_file(files[0])[1].items()}
     for file in files:
-        tensors = load_file(file)
+        _, tensors = read_model_file(file)
         sums = {
             name: total + tensors[name]
             for name, total in sums.items()

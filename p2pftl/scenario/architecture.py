@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import Annotated, Any
 
 from pydantic import ValidationError
 
-from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.scenario.model_section import ModelSection
 from p2pftl.scenario.parsing.dataclass_forms import Policy, fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
@@ -29,7 +30,7 @@ def read_architecture(
     """Check the two sections as those of a scenario are checked, and return task and model.
 
     Args:
-        sections: has the keys task and model
+        sections: the card, with the keys task, model and input
         size: side of the images in pixels
         slices: slices of an input if it is a volume, else 0
         folder: where Python files of one's own are, itself or its folder `code`
@@ -42,4 +43,20 @@ def read_architecture(
         found: _Architecture = fill_form(_Architecture, value, folder)
     except ValidationError as error:
         raise explain_validation_error(error, Document(value, {(): "model file"}, {})) from None
-    return found.task, replace(found.model, volume_slices=slices, image_size=size)
+    model = replace(found.model, volume_slices=slices, image_size=size)
+    return found.task, _detach_from_weights(model, sections)
+
+
+def _detach_from_weights(model: ModelSpec, card: Mapping[str, Any]) -> ModelSpec:
+    """Return the model as it is built for a file that holds its weights: nothing is fetched."""
+    model = replace(model, weights=None, head=False)
+    if isinstance(model, PretrainedSpec):
+        return replace(model, architecture=json.dumps(card.get("architecture") or {}))
+    if isinstance(model, CustomModelSpec):
+        arguments = json.loads(model.arguments)
+        if model.file is None and arguments.get("pretrained") is True:
+            arguments["pretrained"] = False
+        # Without its weights a network of timm may name another normalisation.
+        mean, std = (tuple(card["input"].get(key) or ()) or None for key in ("mean", "std"))
+        return replace(model, arguments=json.dumps(arguments), mean=mean, std=std)
+    return model

@@ -25,6 +25,7 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.security import SecuritySection
 from p2pftl.strategies.knowledge.policies import StatisticsHead, has_extra_parameters
 from p2pftl.strategies.partners import NoPartners
+from p2pftl.tasks.interfaces import DataShape
 from p2pftl.world.device_incidents import convert_to_seconds
 from p2pftl.world.incidents import draw_absences
 from p2pftl.world.topology import CLOUD, Topology, build_static_topology
@@ -205,6 +206,13 @@ class Federation:
         return replace(
             self, acquired_shards=shards, left_out_shards=left_out_shards, scenario=scenario
         )
+
+    @property
+    def data_shape(self) -> DataShape:
+        """All that determines the network of the run."""
+        scenario = self.scenario
+        size, classes = scenario.data.source.size, self.catalogue.classes
+        return DataShape(classes, size, scenario.model, scenario.trainable)
 
     def _saves_predictions(self) -> bool:
         """Return whether to record the predictions for each test image.

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from difflib import get_close_matches
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,7 +19,8 @@ from pydantic_core import CoreSchema, core_schema
 
 from p2pftl import codes
 from p2pftl.errors import P2pftlError, suggest_name
-from p2pftl.learning.config import Backbone, CustomModelSpec
+from p2pftl.learning.config import Backbone, CustomModelSpec, ModelSpec, PretrainedSpec
+from p2pftl.learning.networks.pretrained.hub import CONFIG, LOCAL_OWNER, WEIGHTS
 from p2pftl.optional import format_install_command
 from p2pftl.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
 from p2pftl.scenario.parsing.dataclass_forms import (
@@ -28,9 +31,12 @@ from p2pftl.scenario.parsing.dataclass_forms import (
     get_base_folder,
     list_form_keys,
     make_validation_error,
+    resolve_path,
 )
 
 _REFERENCE = rf"{REFERENCE_PATTERN}|[A-Za-z_]\w*(\.\w+)+:[A-Za-z_]\w*"  # or MODULE:NAME
+_HUB_NAME = r"(\w[\w.-]*/)?\w[\w.-]*"  # without an owner it is one of torchvision
+_OWN_NETWORKS = ("compact",)  # a misspelling of it needs no torchvision to be refused
 _EXAMPLE = '"my_file:MyNet" or "torchvision.models:densenet121"'
 
 
@@ -38,9 +44,10 @@ _EXAMPLE = '"my_file:MyNet" or "torchvision.models:densenet121"'
 class ModelSection(Section):
     """Annotation of the field with the network.
 
-    `use` is the name of a built-in network, FILE:NAME for a class or function in a Python file
-    beside the scenario, or MODULE:NAME for one of an installed package. The keys that are not ours
-    are its arguments.
+    `use` is the name of a built-in network or one of torchvision, OWNER/NAME on the Hugging Face
+    Hub, or the path of a saved model. Or it is FILE:NAME for a class or function in a Python file
+    beside the scenario, or MODULE:NAME for one of an installed package; the keys that are not ours
+    are then its arguments.
     """
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> CoreSchema:
@@ -51,22 +58,31 @@ class ModelSection(Section):
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: Any) -> dict[str, Any]:
         built_in = super().__get_pydantic_json_schema__(schema, handler)
         reference = {"type": "string", "pattern": f"^({_REFERENCE})$"}
-        use = {
-            "anyOf": [{"enum": [*get_args(Backbone)]}, reference],
-            "description": "built-in network, FILE:NAME of a class or function in a Python file"
-            " beside the scenario, or MODULE:NAME of one in an installed package",
+        built_in_keys, pretrained_keys, custom_keys = (
+            build_form(spec).model_json_schema()["properties"]
+            for spec in (ModelSpec, PretrainedSpec, CustomModelSpec)
+        )
+        named = {
+            "type": "string",
+            "pattern": "^[^:]+$",
+            "examples": [*get_args(Backbone), "timm/resnet18.a1_in1k", "facebook/dinov2-small"],
+            "description": "built-in network, name of torchvision, OWNER/NAME on the Hugging Face"
+            " Hub, or folder of a saved model",
         }
-        keys = build_form(CustomModelSpec).model_json_schema()["properties"]
-        backbone = {**reference, "description": "the same as `use`"}
-        custom = {
-            "type": "object",
-            "properties": {"use": use, **keys},
-            "anyOf": [
-                {"required": ["use"]},
-                {"required": ["backbone"], "properties": {"backbone": backbone}},
-            ],
-        }
-        return {"anyOf": [built_in, custom, use]}
+        reference["description"] = (
+            "FILE:NAME of a class or function in a Python file beside the scenario, or MODULE:NAME"
+            " of one in an installed package"
+        )
+        sections: list[dict[str, Any]] = [
+            {
+                "type": "object",
+                "properties": {**keys, "use": name, "backbone": name},
+                "oneOf": [{"required": ["use"]}, {"required": ["backbone"]}],
+            }
+            for name, keys in ((named, built_in_keys | pretrained_keys), (reference, custom_keys))
+        ]
+        sections[0]["additionalProperties"] = False
+        return {"anyOf": [built_in, *sections, named, reference]}
 
 
 def _read_model(spec_class: type, value: Any, info: ValidationInfo) -> Any:
@@ -84,18 +100,15 @@ def _read_model(spec_class: type, value: Any, info: ValidationInfo) -> Any:
         )
     key, names = "use" if "use" in value else "backbone", get_args(Backbone)
     reference = value.get(key)
-    if key == "backbone" and ":" not in str(reference):
+    if key not in value:
         return fill_section(spec_class, value, info)
     settings = {name: part for name, part in value.items() if name != key}
     if reference in names:
         return fill_section(spec_class, {"backbone": reference, **settings}, info)
+    if isinstance(reference, str) and reference and ":" not in reference:
+        return _read_pretrained(reference, settings, get_base_folder(info), key)
     if not isinstance(reference, str) or not re.fullmatch(_REFERENCE, reference):
-        raise make_validation_error(
-            codes.UNKNOWN_POLICY,
-            f"must be one of {', '.join(names)}, or MODULE:NAME such as {_EXAMPLE}",
-            suggest_name(str(reference), names),
-            at=(key,),
-        )
+        raise _refuse_name(str(reference), key)
     folder = get_base_folder(info)
     own_keys = list_form_keys(CustomModelSpec)
     spec = fill_form(
@@ -107,6 +120,47 @@ def _read_model(spec_class: type, value: Any, info: ValidationInfo) -> Any:
         backbone=reference.partition("@")[0],
         arguments=json.dumps(arguments),
         file=_find_file(reference, folder or Path(), key),
+    )
+
+
+def _read_pretrained(
+    reference: str, settings: dict[str, Any], folder: Path | None, key: str
+) -> PretrainedSpec:
+    """Return a model of torchvision or the hub by its name, or a saved one by its path."""
+    path = resolve_path(Path(reference), folder)
+    is_name = re.fullmatch(_HUB_NAME, reference) and not reference.endswith(".safetensors")
+    if not is_name or ("/" in reference and (path / CONFIG).is_file()):
+        weights = path if reference.endswith(".safetensors") else path / WEIGHTS
+        for file in (weights, weights.with_name(CONFIG)):
+            if not os.path.isfile(file):
+                fix = (
+                    "save the model with save_pretrained() or timm's save_for_hf(), as safetensors;"
+                    " for weights alone write model: {use: NAME, weights: FILE}"
+                )
+                raise make_validation_error(
+                    codes.INVALID_WEIGHTS, f"no file {file}", fix, at=(key,)
+                )
+        name = re.sub(r"[^\w.-]", "_", weights.parent.name)
+        reference = f"{LOCAL_OWNER}/{name}"
+        settings = {
+            "weights": str(weights),
+            "config_file": str(weights.with_name(CONFIG)),
+            **settings,
+        }
+    elif "/" not in reference and get_close_matches(reference, _OWN_NETWORKS, cutoff=0.8):
+        raise _refuse_name(reference, key)
+    spec: PretrainedSpec = fill_form(PretrainedSpec, settings, folder)
+    return replace(spec, backbone=reference)
+
+
+def _refuse_name(reference: str, key: str) -> Exception:
+    names = get_args(Backbone)
+    return make_validation_error(
+        codes.UNKNOWN_POLICY,
+        f"must be one of {', '.join(names)}, a name of torchvision, OWNER/NAME on the Hugging Face"
+        f" Hub, a folder, or MODULE:NAME such as {_EXAMPLE}",
+        suggest_name(reference, names),
+        at=(key,),
     )
 
 
@@ -145,8 +199,10 @@ def _is_installed(package: str) -> bool:
     return package not in sys.stdlib_module_names and find_spec(package) is not None
 
 
-def describe_custom_model(spec: CustomModelSpec) -> dict[str, Any]:
+def describe_named_model(spec: CustomModelSpec | PretrainedSpec) -> dict[str, Any]:
     """Return `use` and the arguments of a network as a scenario has them."""
+    if isinstance(spec, PretrainedSpec):
+        return {"use": spec.backbone}
     use = spec.backbone if spec.file is None else f"{spec.backbone}@sha256:{spec.file.sha256}"
     arguments: Mapping[str, Any] = json.loads(spec.arguments)
     return {"use": use, **arguments}

@@ -22,6 +22,7 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.transfer import Trainable
 from p2pftl.metrics import ImageMetric
 from p2pftl.params import ParameterLayout
 from p2pftl.policy_files import PolicyFile
@@ -93,6 +94,7 @@ class ParticipantFactory:
         attacks: the scripted attacks
         round_trip: longest time for a small message to a twin and back, s; None for that of the
             simulated links
+        trainable: what the run can change in the network
     """
 
     files: frozenset[PolicyFile]
@@ -125,6 +127,7 @@ class ParticipantFactory:
     privacy: Mapping[str, TwinPrivacy] = field(default_factory=dict)
     attacks: tuple[ScriptedAttack, ...] = ()
     round_trip: float | None = None
+    trainable: Trainable = field(default_factory=Trainable)
     _cache: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def __call__(self, name: str) -> Peer:
@@ -265,7 +268,7 @@ class ParticipantFactory:
         """Return what a twin learns from its cohorts, by split. Needs torch."""
         setup = TwinSetup(
             name=name,
-            data=DataShape(self.class_names, self.source.size, self.model),
+            data=DataShape(self.class_names, self.source.size, self.model, self.trainable),
             cohorts=cohorts,
             recipe=self.recipe,
             transfer=self.transfer,

@@ -15,7 +15,7 @@ from p2pftl import codes
 from p2pftl.data.cohort import measure_target_scale
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.batching import samples_seen
-from p2pftl.learning.config import Compute, CustomModelSpec
+from p2pftl.learning.config import Compute
 from p2pftl.params import ParameterLayout, count_elements
 from p2pftl.policy_files import find_policy_files
 from p2pftl.protocol.interfaces import FINGERPRINT_LENGTH, DeviceStatus
@@ -29,6 +29,7 @@ from p2pftl.scenario.checks.devices import describe_devices, list_invisible_faul
 from p2pftl.scenario.checks.robustness import describe_robustness
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
+from p2pftl.scenario.pretraining import describe_pretraining
 from p2pftl.scenario.privacy import TwinPrivacy, compute_max_epsilon, describe_privacy, plan_privacy
 from p2pftl.scenario.rank_audit import describe_secure_aggregation
 from p2pftl.scenario.schema import Scenario
@@ -38,8 +39,7 @@ from p2pftl.strategies.knowledge.policies import (
     strip_extra_layout,
 )
 from p2pftl.strategies.partners import NoPartners
-from p2pftl.tasks.interfaces import DataShape
-from p2pftl.tasks.model_info import inspect_network
+from p2pftl.tasks.model_info import NetworkFacts, inspect_network
 from p2pftl.world.layout import compute_positions
 from p2pftl.world.topology import CLOUD
 
@@ -57,6 +57,7 @@ class Plan(Federation):
         compute: settings of the computation; "auto" is replaced by a precision, because all
             processes of a run must use the same one
         normalisation: `mean` and `std` of the network's input per channel, if it has any
+        has_constants: whether the network has frozen parameters or constant buffers
         devices: facts about the device of each twin, empty without devices
     """
 
@@ -64,6 +65,7 @@ class Plan(Federation):
     compute: Compute
     normalisation: Mapping[str, Any]
     devices: Mapping[str, Any]
+    has_constants: bool = False
 
     @property
     def transfer(self) -> Any:
@@ -120,6 +122,7 @@ class Plan(Federation):
             target_scale=self.target_scale,
             privacy=self.privacy,
             attacks=scenario.attacks,
+            trainable=scenario.trainable,
         )
 
     @property
@@ -235,21 +238,18 @@ class Plan(Federation):
 
     def _describe_model(self) -> dict[str, Any]:
         scenario = self.scenario
-        parameters = strip_extra_layout(self.layout).size
-        weights = None if scenario.weights is None else Path(scenario.weights).name
-        if isinstance(scenario.model, CustomModelSpec) and not self.source_facts:
-            weights = weights or "as the network is built"
+        layout = strip_extra_layout(self.layout)
         facts = {
             "backbone": scenario.network,
-            "parameters": parameters,
+            "parameters": layout.size + layout.frozen,
             "shared": self._count_shared(0),
-            "weights": weights,
             "digest": self.layout.digest,
             "precision": self.compute.precision,
             "adapters": scenario.model.adapters,
             "embedding": scenario.model.embedding,
+            **describe_pretraining(scenario, layout),
         }
-        if extra_parameters := self.layout.size - parameters:
+        if extra_parameters := self.layout.size - layout.size:
             facts["behind"] = extra_parameters
         return facts
 
@@ -492,11 +492,11 @@ def add_network(
         P2pftlError: the network cannot be trained as the scenario says
     """
     scenario = federation.scenario
-    layout, compute, normalisation = run_with_torch(
+    network: NetworkFacts = run_with_torch(
         partial(
             inspect_network,
             scenario.task,
-            DataShape(federation.catalogue.classes, scenario.data.source.size, scenario.model),
+            federation.data_shape,
             scenario.knowledge,
             scenario.compute,
             scenario.training,
@@ -508,8 +508,6 @@ def add_network(
         else {}
     )
     known = {item.name: getattr(federation, item.name) for item in fields(Federation)}
-    plan = Plan(
-        **known, layout=layout, compute=compute, normalisation=normalisation, devices=devices
-    )
-    plan.transfer.plan(scenario.rounds - 1, layout)
+    plan = Plan(**known, **vars(network), devices=devices)
+    plan.transfer.plan(scenario.rounds - 1, plan.layout)
     return plan

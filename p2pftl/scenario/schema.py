@@ -20,7 +20,7 @@ from p2pftl.events import SinkPolicy
 from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.privacy.settings import Privacy
-from p2pftl.learning.transfer import Transfer
+from p2pftl.learning.transfer import Trainable, Transfer
 from p2pftl.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.policy_files import PolicyFile
 from p2pftl.protocol.cloud_interfaces import Coordinator
@@ -309,8 +309,9 @@ class Scenario:
         seed: seed of all random numbers; by default one is chosen and printed
         method: federated learning method, such as gossip, fedavg, local or pooled; it sets the keys
             that make up the method, unless they are given
-        model: the network that classifies images, and its initial weights; a network of one's own
-            can also replace that of another task
+        model: the network that classifies images, and its initial weights: built in, or pretrained,
+            such as timm/resnet18.a1_in1k; a network of one's own can also replace that of another
+            task
         source: another scenario that is run first and whose final model is the initial model of
             this one, null for none
         task: what the twins learn, such as classification or segmentation
@@ -453,6 +454,11 @@ class Scenario:
         return replace(self.twins.get(twin, Scanner()), kernels=self.kernels)
 
     @property
+    def trainable(self) -> Trainable:
+        """The settings that decide which parameters of the network can ever change."""
+        return Trainable(self.transfer, adapts=bool(self.device and self.device.adapt))
+
+    @property
     def network(self) -> str:
         """The network that the twins train, in a few words."""
         if isinstance(self.model, CustomModelSpec):
@@ -485,7 +491,7 @@ class Scenario:
         """Return the scenario with initial weights from a file, with or without the head."""
         if self.weights_key[0] == "task":
             return replace(self, task=replace(self.task, weights=weights))  # type: ignore[type-var]
-        return replace(self, model=replace(self.model, weights=weights, head=head))
+        return replace(self, model=replace(self.model, weights=weights, head=head, sha256=None))
 
     @property
     def extra_metrics(self) -> dict[str, ImageMetric]:

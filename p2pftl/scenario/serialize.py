@@ -11,11 +11,11 @@ import yaml
 
 from p2pftl import __version__, codes
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.config import CustomModelSpec, PretrainedSpec
 from p2pftl.policy_files import OwnFunction, format_reference
 from p2pftl.registry import NestedPolicy
 from p2pftl.scenario.methods import DEFINING_KEYS
-from p2pftl.scenario.model_section import describe_custom_model
+from p2pftl.scenario.model_section import describe_named_model
 from p2pftl.scenario.parsing.dataclass_forms import Policy, find_registered_name
 from p2pftl.scenario.parsing.yaml_text import ScalarError, parse_scalar
 from p2pftl.scenario.schema import Scenario
@@ -94,8 +94,8 @@ def _convert_value(value: Any, policy: Policy | None) -> Any:
         }
     if policy and value is not None:
         return {policy.key: _require_policy_name(policy.interface, value), **_dump_fields(value)}
-    if isinstance(value, CustomModelSpec):
-        return {**describe_custom_model(value), **_dump_fields(value)}
+    if isinstance(value, CustomModelSpec | PretrainedSpec):
+        return {**describe_named_model(value), **_dump_fields(value)}
     if dataclasses.is_dataclass(value) and not isinstance(value, OwnFunction):
         return _dump_fields(value)
     return str(value) if isinstance(value, Path | OwnFunction) else value

@@ -18,7 +18,7 @@ from p2pftl.data.cohort import Catalogue
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.interfaces import Batch as Batch
-from p2pftl.learning.transfer import Transfer
+from p2pftl.learning.transfer import Trainable, Transfer
 from p2pftl.metrics import ImageMetric, MetricSet
 from p2pftl.params import ParameterLayout
 
@@ -42,6 +42,7 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
     "model.backbone": "the built-in networks are classifiers, and the task is another one",
     "model.adapters": _FOR_CLASSIFIERS,
     "model.embedding": _FOR_CLASSIFIERS,
+    "model.windows": "this task chooses the channels of its input itself",
     "feature_cache.memory": "this task trains on ever new patches or regions, or all layers",
     "compute.precision=bf16": _FOR_CLASSIFIERS,
     "training.views": _FOR_CLASSIFIERS,
@@ -63,11 +64,13 @@ class DataShape:
         classes: names of the classes or structures
         size: side of an image, pixels
         model: the section `model`; a network that it names is used instead of the task's own
+        trainable: what a run can change in the network; by default everything
     """
 
     classes: tuple[str, ...]
     size: int
     model: ModelSpec = field(default_factory=ModelSpec)
+    trainable: Trainable = field(default_factory=Trainable)
 
 
 @dataclass(frozen=True)
@@ -309,11 +312,13 @@ class NetworkPolicy(Protocol):
         repeats_inputs: whether the network gets the same inputs again and again, so that it pays to
             keep what frozen layers make of them
         max_gradient_norm: longer gradients are scaled down to this norm
+        needs_logits: whether loss and scores apply a softmax or a sigmoid to the output
     """
 
     metrics: ClassVar[MetricSet]
     repeats_inputs: ClassVar[bool] = True
     max_gradient_norm: ClassVar[float] = 10.0
+    needs_logits: ClassVar[bool] = False
 
     @abstractmethod
     def describe_network(self) -> str:

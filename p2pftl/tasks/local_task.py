@@ -140,7 +140,8 @@ class LocalTask:
 
     def summarise_training(self, result: TrainingResult) -> LocalTrainingResult:
         """Return what a twin needs of the result of local training."""
-        trained_fraction = count_elements(self.layout.ranges(result.trained)) / self.layout.size
+        size = self.layout.size + self.layout.frozen
+        trained_fraction = count_elements(self.layout.ranges(result.trained)) / size
         return LocalTrainingResult(
             result.vector,
             result.loss,

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from p2pftl import codes
@@ -23,18 +24,33 @@ if TYPE_CHECKING:
     from p2pftl.learning.networks.flat_module import FlatModule
 
 
+@dataclass(frozen=True)
+class NetworkFacts:
+    """Facts about the network of a run, for a process without torch.
+
+    Attributes:
+        layout: parameter layout of a twin: its model, followed by the extra parameters of the
+            knowledge policy
+        compute: settings of the computation; "auto" is replaced by a precision, because all
+            processes of a run must use the same one
+        normalisation: `mean` and `std` of the network's input per channel, if it has any
+        has_constants: whether it has frozen parameters or constant buffers
+    """
+
+    layout: ParameterLayout
+    compute: Compute
+    normalisation: Mapping[str, list[float]]
+    has_constants: bool
+
+
 def inspect_network(
     task: TaskPolicy,
     data: DataShape,
     knowledge: DistillationPolicy | None,
     compute: Compute,
     recipe: Recipe,
-) -> tuple[ParameterLayout, Compute, dict[str, list[float]]]:
-    """Return a twin's parameter layout, the usable `compute`, and the input normalisation.
-
-    The normalisation is the `mean` and `std` of the network's input.
-
-    Importing torch takes about a second.
+) -> NetworkFacts:
+    """Build the network of a run once, try it, and describe it. Imports torch (a second).
 
     Args:
         data: classes and size of the data, and the section `model`
@@ -74,7 +90,9 @@ def inspect_network(
     if "compute.device=cuda" in task.unsupported:
         compute = replace(compute, device="cpu")
     normalisation = {} if network is None else describe_normalisation(network)
-    return extend_layout(layout, data.model, knowledge), compute, normalisation
+    has_constants = network is not None and bool(network.list_constants())
+    layout = extend_layout(layout, data.model, knowledge)
+    return NetworkFacts(layout, compute, normalisation, has_constants)
 
 
 def read_constants(task: TaskPolicy, data: DataShape, seed: int) -> dict[str, Vector]:

@@ -14,9 +14,15 @@ import torch
 from torch import Tensor
 
 from p2pftl import codes
-from p2pftl.cache_folder import get_cache_folder
 from p2pftl.errors import P2pftlError, ScenarioError
-from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, Recipe
+from p2pftl.learning.config import (
+    Compute,
+    CustomModelSpec,
+    FeatureCache,
+    PretrainedSpec,
+    Recipe,
+    find_feature_folder,
+)
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, ParameterExtension, Student
 from p2pftl.learning.distillation.losses import train_with_teachers
 from p2pftl.learning.feature_cache import CachedFeatures
@@ -55,9 +61,10 @@ def build_flat_network(
         _explain_errors(policy),
         use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")),
     ):
-        builder = NetworkBuilder(data.model, policy.make_example(data), compute)
+        example = policy.make_example(data)
+        builder = NetworkBuilder(data.model, example, compute, data.trainable, policy.needs_logits)
         network = policy.build_network(data)
-        if isinstance(data.model, CustomModelSpec):
+        if isinstance(data.model, CustomModelSpec | PretrainedSpec):
             return builder.build_for_task(network(builder.example))
         # Lazy layers draw their values when they see the example.
         return builder.wrap(network, name=policy.describe_network())
@@ -95,7 +102,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
     has_teachers = setup.knowledge is not None and not isinstance(
         setup.knowledge, ParameterExtension
     )
-    folder = get_cache_folder() / "features" if setup.data.model.weights else None
+    folder = find_feature_folder(setup.data.model, setup.feature_cache)
     return {
         "name": setup.name,
         "model": model,
@@ -109,7 +116,11 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
             "features", lambda: CachedFeatures(model, setup.feature_cache, folder)
         ),
         "knowledge": setup.knowledge,
-        "peer_model": setup.make_once("peer model", build) if has_teachers else None,
+        "peer_model": (
+            setup.make_once("peer model", lambda: build().share_constants(model))
+            if has_teachers
+            else None
+        ),
         "extra_metrics": setup.extra_metrics,
         "preview_path": setup.preview_path,
         "last_round": setup.last_round,

@@ -18,7 +18,9 @@ class TargetTask(NetworkTask):
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("targets", "volume_targets")
     initial_settings: ClassVar[tuple[str, ...] | None] = ()
     unsupported: ClassVar[Mapping[str, str]] = {
-        key: reason for key, reason in NetworkTask.unsupported.items() if key != "model.backbone"
+        key: reason
+        for key, reason in NetworkTask.unsupported.items()
+        if key not in ("model.backbone", "model.windows")
     }
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:

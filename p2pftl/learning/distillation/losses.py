@@ -210,9 +210,12 @@ class PeerModel:
         self.other_architecture = student.peer_model.layout.digest != student.model.layout.digest
         self.kl_weights, self.ce_weights, self.keep_peer = kl_weights, ce_weights, keep_peer
         self.train_peer = train_peer
+        self._has_same_constants = self.network.constants_digest == student.model.constants_digest
         self.network.load(vector)
 
     def common_depth(self, frozen: int) -> int:
+        if not self._has_same_constants:  # a proxy may have frozen layers of its own
+            return 0
         return count_equal_groups(self.network.layout, frozen, [self.start, self.vector])
 
     def begin_phase(self, phase: Phase) -> None:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec
+from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.backbones import build_empty_backbone, build_seeded_backbone
 from p2pftl.learning.networks.custom_model import (
     build_custom_module,
@@ -22,8 +22,9 @@ from p2pftl.learning.networks.custom_model import (
 )
 from p2pftl.learning.networks.deep_supervision import choose_outputs
 from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
-from p2pftl.learning.networks.inputs import Normalise
+from p2pftl.learning.networks.inputs import Normalise, Windows
 from p2pftl.learning.networks.precision import resolve_compute
+from p2pftl.learning.networks.pretrained.network import build_pretrained_network
 from p2pftl.learning.networks.structure import (
     GroupedNetwork,
     SelectOutputs,
@@ -32,14 +33,21 @@ from p2pftl.learning.networks.structure import (
     read_structure,
     trace_structure,
 )
-from p2pftl.learning.networks.trial import find_tail, try_step
+from p2pftl.learning.networks.trial import find_tail, returns_probabilities, try_step
 from p2pftl.learning.networks.weights import load_module_weights
+from p2pftl.learning.transfer import PartialTransfer, Trainable
 from p2pftl.params import ParameterLayout
 from p2pftl.rng import derive_seed
 
+ALL_TRAINABLE = Trainable()
+
 
 def build_model(
-    spec: ModelSpec, classes: int, seed: int, compute: Compute = CPU_FP32
+    spec: ModelSpec,
+    classes: int,
+    seed: int,
+    compute: Compute = CPU_FP32,
+    trainable: Trainable = ALL_TRAINABLE,
 ) -> FlatModule:
     """Return a classifier: logits [B, classes] for grey images [B, 1, ...] in [0, 1].
 
@@ -52,7 +60,9 @@ def build_model(
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(derive_seed(seed, "init"))
         example = torch.zeros(2, *spec.get_input_shape(spec.image_size))
-        builder = NetworkBuilder(spec, example, compute)
+        builder = NetworkBuilder(spec, example, compute, trainable, needs_logits=True)
+        if isinstance(spec, PretrainedSpec):
+            return builder.build_pretrained(classes)
         if not isinstance(spec, CustomModelSpec):
             return builder.wrap(build_seeded_backbone(spec, classes, seed))
         choose = partial(_choose_logits, spec, classes)
@@ -77,11 +87,15 @@ class NetworkBuilder:
     Attributes:
         spec: the section `model`
         example: an input with two samples, from 0 to 1
+        trainable: what is not among it is frozen, and stays out of the vector
+        needs_logits: whether the task applies a softmax or a sigmoid to the output
     """
 
     spec: ModelSpec
     example: Tensor
     compute: Compute = CPU_FP32
+    trainable: Trainable = ALL_TRAINABLE
+    needs_logits: bool = False
 
     def build_for_task(self, answer: Tensor) -> FlatModule:
         """Return the network of `spec` for a task with outputs of its own, such as masks.
@@ -94,9 +108,26 @@ class NetworkBuilder:
         Raises:
             ScenarioError: as `build_model`, also if it returns something else
         """
+        if isinstance(self.spec, PretrainedSpec):
+            if answer.dim() != 2:
+                raise ScenarioError(
+                    codes.CONFLICTING_SETTINGS,
+                    "it answers for the whole image, and the task needs an answer for each pixel",
+                    where=f"model.use = {self.spec.backbone}",
+                    fix="leave `model` out, or name a network for this task as MODULE:NAME",
+                )
+            return self.build_pretrained(answer.shape[1])
         assert isinstance(self.spec, CustomModelSpec)
         choose = partial(_choose_answers, self.spec, answer)
         return self.build_custom(answer.shape[1], choose, "larger or other sides may suit it")
+
+    def build_pretrained(self, outputs: int) -> FlatModule:
+        """Return a backbone of a library under a new head; for errors see `build_model`."""
+        assert isinstance(self.spec, PretrainedSpec)
+        with explain_errors(self.spec, "choose another model.size, or another model"):
+            module, lacks_weights = build_pretrained_network(self.spec, outputs)
+        builder = self if lacks_weights else replace(self, spec=replace(self.spec, weights=None))
+        return builder.wrap(module)
 
     def build_custom(
         self, outputs: int, choose: Callable[[nn.Module, Tensor], SelectOutputs], advice: str
@@ -117,7 +148,15 @@ class NetworkBuilder:
             module.eval()
             with torch.no_grad():
                 select = choose(module, inputs)
-            return noise.wrap(module, normalise, select)
+            network = noise.wrap(module, normalise, select)
+            if self.needs_logits and returns_probabilities(network, noise.example):
+                raise ScenarioError(
+                    codes.USER_CODE_FAILED,
+                    "returns probabilities, but loss and scores need logits: a softmax or sigmoid"
+                    " would be applied twice",
+                    fix="remove the softmax or sigmoid at its end",
+                )
+        return network
 
     def wrap(
         self,
@@ -136,9 +175,8 @@ class NetworkBuilder:
             Exception: whatever a forward or a backward pass raises
         """
         compute = resolve_compute(self.compute, self.spec.backbone)
-        structure = self._find_structure(module.float(), preprocess, select)
-        if self.spec.weights is not None:
-            load_module_weights(module, structure.layout, self.spec, name)
+        preprocess = self._add_windows(module.float(), preprocess)
+        structure = self._prepare_module(module, preprocess, select, name)
         network = FlatModule(module, structure, compute, preprocess, select)
         if isinstance(module, GroupedNetwork):
             return network
@@ -156,14 +194,47 @@ class NetworkBuilder:
         network.tail = find_tail(network, self.example)
         return network
 
-    def _find_structure(
-        self, module: nn.Module, preprocess: nn.Module | None, select: SelectOutputs | None
+    def _add_windows(self, module: nn.Module, preprocess: nn.Module | None) -> nn.Module | None:
+        """Return the preprocessing with the CT windows of `spec` before it."""
+        if not self.spec.windows:
+            return preprocess
+        layers = [] if preprocess is None else [preprocess]
+        parts = nn.ModuleList([*layers, module]).modules()
+        channels = next((len(part.mean) for part in parts if isinstance(part, Normalise)), 1)
+        if channels != len(self.spec.windows):
+            raise ScenarioError(
+                codes.CONFLICTING_SETTINGS,
+                f"there are {len(self.spec.windows)}, but the network takes {channels} channels",
+                where="model.windows",
+                fix="give one window for each channel; a pretrained network has three",
+            )
+        return nn.Sequential(Windows(self.spec.window_ranges), *layers)
+
+    def _prepare_module(
+        self,
+        module: nn.Module,
+        preprocess: nn.Module | None,
+        select: SelectOutputs | None,
+        name: str,
     ) -> Structure:
-        if isinstance(module, GroupedNetwork):
-            return read_structure(module)
+        """Load the weights, add the layers of the transfer policy, and return the structure."""
         inputs = self.example if preprocess is None else preprocess(self.example)
         layers = self.spec.layers if isinstance(self.spec, CustomModelSpec) else ()
-        return trace_structure(module, inputs, layers, select or (lambda outputs: outputs))
+
+        def find_structure() -> Structure:
+            if isinstance(module, GroupedNetwork):
+                return read_structure(module)
+            return trace_structure(module, inputs, layers, select or (lambda outputs: outputs))
+
+        structure, transfer = find_structure(), self.trainable.transfer
+        if self.spec.weights is not None:
+            load_module_weights(module, structure.layout, self.spec, name)
+        if isinstance(transfer, PartialTransfer):
+            # Libraries draw different numbers of values for their layers.
+            torch.default_generator.manual_seed(derive_seed(torch.initial_seed(), "added layers"))
+            if transfer.add_layers(module, structure.layout, inputs):
+                structure = find_structure()
+        return replace(structure, trained=self.trainable.list_names(structure.layout))
 
 
 def _choose_logits(

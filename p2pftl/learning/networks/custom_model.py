@@ -9,13 +9,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
+from statistics import fmean
 from typing import get_type_hints
 
 from torch import Tensor, nn
 
 from p2pftl import codes
 from p2pftl.errors import P2pftlError, ScenarioError, suggest_name
-from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.config import CustomModelSpec, ModelSpec
 from p2pftl.learning.networks.inputs import (
     GREY_MEAN,
     GREY_STD,
@@ -98,7 +99,7 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
 
 
 def choose_normalisation(spec: CustomModelSpec, module: nn.Module) -> Normalise:
-    """Return the normalisation of the scenario, else the usual one.
+    """Return the normalisation of the scenario, else that of timm, else the usual one.
 
     A grey image is repeated to as many channels as the first convolution has.
     """
@@ -106,8 +107,16 @@ def choose_normalisation(spec: CustomModelSpec, module: nn.Module) -> Normalise:
     given = max(len(spec.mean or ()), len(spec.std or ()))
     channels = given if given > 1 else max(next(layers, 1), 1)
     has_colours = channels == len(IMAGENET_MEAN)
-    mean = spec.mean or (IMAGENET_MEAN if has_colours else (GREY_MEAN,))
-    std = spec.std or (IMAGENET_STD if has_colours else (GREY_STD,))
+    usual = (IMAGENET_MEAN, IMAGENET_STD) if has_colours else ((GREY_MEAN,), (GREY_STD,))
+    configs = (getattr(part, "pretrained_cfg", None) for part in module.modules())
+    config = next((c for c in configs if isinstance(c, dict) and c.keys() >= {"mean", "std"}), None)
+    if config is not None:  # with in_chans=1, timm keeps the numbers of three channels
+        mean, std = (
+            tuple(config[key]) if len(config[key]) == channels else (fmean(config[key]),)
+            for key in ("mean", "std")
+        )
+        usual = mean, std
+    mean, std = spec.mean or usual[0], spec.std or usual[1]
     return Normalise(mean * (channels // len(mean)), std)
 
 
@@ -122,7 +131,7 @@ def describe_input(module: nn.Module, example: Tensor, advice: str) -> str:
 
 
 @contextmanager
-def explain_errors(spec: CustomModelSpec, fix: str) -> Iterator[None]:
+def explain_errors(spec: ModelSpec, fix: str) -> Iterator[None]:
     """Turn an exception of the network's code into one error that names the line.
 
     Raises:
@@ -144,7 +153,7 @@ def explain_errors(spec: CustomModelSpec, fix: str) -> Iterator[None]:
         ) from None
 
 
-def _find_line(spec: CustomModelSpec, error: BaseException) -> str:
+def _find_line(spec: ModelSpec, error: BaseException) -> str:
     """Return " at FILE:LINE" of the innermost line in the network's file or package."""
     package = spec.backbone.partition(":")[0].partition(".")[0]
     lines = [
@@ -152,12 +161,12 @@ def _find_line(spec: CustomModelSpec, error: BaseException) -> str:
         for frame in traceback.extract_tb(error.__traceback__)
         if (
             frame.filename == spec.file.path
-            if spec.file is not None
+            if isinstance(spec, CustomModelSpec) and spec.file is not None
             else package in Path(frame.filename).parts
         )
     ]
     return lines[-1] if lines else ""
 
 
-def _describe_place(spec: CustomModelSpec) -> str:
+def _describe_place(spec: ModelSpec) -> str:
     return f"model.use = {spec.backbone}"

@@ -91,7 +91,7 @@ class FlatModule:
         """
         self.module, self.compute = module, compute
         self.device = torch.device(compute.device)
-        self.layout = structure.layout
+        self.layout = structure.layout.keep(structure.trained or structure.layout.names)
         self.head = module.get_submodule(structure.head)
         self.tail: nn.Sequential | None = None
         self.preprocess = None if preprocess is None else preprocess.to(self.device)
@@ -200,6 +200,14 @@ class FlatModule:
             if tensor.is_floating_point() and id(tensor) not in in_vector
         }
 
+    def share_constants(self, other: FlatModule) -> FlatModule:
+        """Use the memory of another network's constants where they are equal; return this one."""
+        theirs = other.list_constants()
+        for name, tensor in self.list_constants().items():
+            if name in theirs and tensor.shape == theirs[name].shape and tensor.equal(theirs[name]):
+                tensor.data = theirs[name].data
+        return self
+
     @cached_property
     def constants_digest(self) -> bytes:
         """SHA-256 of the names and values of the constants."""
@@ -247,7 +255,7 @@ class FlatModule:
         (dropout) follows its layer group. A norm module whose statistics are not in it keeps them
         fixed. Where the network's own `train()` fixes a mode, that holds.
         """
-        chosen = frozenset(trained)
+        chosen = frozenset(trained) & (self.parameters.keys() | self.statistics)
         for name, parameter in self.parameters.items():
             parameter.requires_grad_(name in chosen)
         active_groups = {entry.group for entry in self._entries if entry.own & chosen}
@@ -294,8 +302,13 @@ class FlatModule:
         tensors = dict(self.module.named_parameters()) | dict(self.module.named_buffers())
         for name, view in self.named_views(self.flat).items():
             tensors[name].data = view
-        for name, parameter in self.parameters.items():
-            parameter.grad = gradients[name]
+        for name, parameter in self.module.named_parameters():
+            if name in gradients:
+                parameter.grad = gradients[name]
+            else:
+                values = parameter.requires_grad_(False).data
+                is_ordered = self.layout.channels_last and values.dim() in _CHANNELS_LAST
+                parameter.data = self.order_memory(values) if is_ordered else values.contiguous()
 
 
 def _list_entries(module: nn.Module, structure: Structure) -> Iterable[ModuleEntry]:

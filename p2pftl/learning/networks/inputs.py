@@ -35,3 +35,25 @@ class Normalise(nn.Module):
             name: [round(value, 7) for value in values.tolist()]
             for name, values in self.named_buffers()
         }
+
+
+class Windows(nn.Module):
+    """Turns a CT image [B, 1, ...] into one channel from 0 to 1 for each window.
+
+    Args:
+        ranges: lowest and highest HU of each window; 0 and 1 in the input are the extremes of all
+    """
+
+    low: Tensor
+    width: Tensor
+
+    def __init__(self, ranges: Sequence[tuple[float, float]]) -> None:
+        super().__init__()
+        limits = torch.tensor(ranges, dtype=torch.float64)
+        low, high = ((limits - limits.min()) / (limits.max() - limits.min())).T
+        self.register_buffer("low", low.float(), persistent=False)
+        self.register_buffer("width", (high - low).float(), persistent=False)
+
+    def forward(self, images: Tensor) -> Tensor:
+        shape = (-1, *[1] * (images.dim() - 2))
+        return ((images - self.low.view(shape)) / self.width.view(shape)).clamp(0, 1)

@@ -75,6 +75,7 @@ class Structure:
         head: path of the module that the last layer group begins with
         counters: names of the integer buffers that a forward pass changes
         fixed_modes: module path -> the training mode that the network's own `train()` keeps it in
+        trained: names of the tensors that are not frozen for the whole run; None for all
     """
 
     layout: ParameterLayout
@@ -82,6 +83,7 @@ class Structure:
     head: str = ""
     counters: tuple[str, ...] = ()
     fixed_modes: Mapping[str, bool] = field(default_factory=dict)
+    trained: tuple[str, ...] | None = None
 
 
 def read_structure(
@@ -332,6 +334,7 @@ def _make_layout(
         kinds=tuple(kind for kind, _ in entries.values()),
         groups=tuple(group for _, group in entries.values()),
         channels_last=not any(map(_breaks_channels_last, module.modules())),
+        frozen=sum(part.numel() for name, part in module.named_parameters() if name not in entries),
     )
 
 

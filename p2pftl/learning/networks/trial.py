@@ -7,6 +7,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
+from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.structure import GroupedNetwork, iterate_tensors, sum_outputs
 
@@ -62,6 +63,30 @@ def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
     if splits and tail(features).shape != output.shape:
         tail.extend([nn.Flatten(0), nn.Unflatten(0, (-1, *output.shape[1:]))])
     return tail if splits else None
+
+
+@torch.no_grad()
+def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
+    """Return whether a network ends in a softmax or a sigmoid, in evaluation or in training.
+
+    Its outputs then stay between 0 and 1 even if its head answers extreme values. A head that is
+    not called as a module shows only a softmax, by outputs that add up to 1.
+    """
+    vector, found = network.to_vector(), False
+    for trained in ((), network.layout.names):
+        network.set_trainable(trained)
+        usual = get_answer(network(example))
+        with network.head.register_forward_hook(
+            lambda _, __, output: _make_extreme(output) if isinstance(output, Tensor) else output
+        ):
+            extreme = get_answer(network(example))
+        adds_up = usual.shape[1] > 1 and bool((usual.sum(1) - 1).abs().max() < 1e-5)
+        is_saturated = extreme.min() < 1e-6 and extreme.max() > 1 - 1e-6
+        is_bounded = all(bool(part.min() >= 0 and part.max() <= 1) for part in (usual, extreme))
+        found |= is_bounded and bool(adds_up or is_saturated)
+    network.load(vector)
+    network.freeze()
+    return found
 
 
 def has_embeddings(network: FlatModule) -> bool:

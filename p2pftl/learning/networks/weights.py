@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -14,14 +14,16 @@ from torch.hub import get_dir
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.networks.model_file import read_card, read_model_file
 from p2pftl.learning.transfer import find_adapters
 from p2pftl.params import ParameterLayout
 
 _OLD_DENSENET_NAME = r"(denselayer\d+\.(?:norm|conv))\.([12])"
+_FILE_HINT = "give the path of a .safetensors file, or null"
 _MAX_NAMES = 3  # names listed in one error message
 
 
-class PretrainedSpec(Protocol):
+class WeightsSource(Protocol):
     """A network description with a source of initial weights."""
 
     @property
@@ -53,7 +55,7 @@ def load_module_weights(
 
 
 def load_pretrained_weights(
-    spec: PretrainedSpec,
+    spec: WeightsSource,
     body: Mapping[str, tuple[int, ...]],
     head: frozenset[str],
     optional: Set[str] = frozenset(),
@@ -77,33 +79,48 @@ def load_pretrained_weights(
     if isinstance(spec, ModelSpec) and not spec.weights.endswith(".safetensors"):
         tensors = download_torchvision_weights(spec, where)
     else:
-        tensors = _from_file(Path(spec.weights), where)
-    tensors = {
-        name: tensor
-        for name, tensor in tensors.items()
-        if name not in head and not name.endswith(".num_batches_tracked")
-    }
+        tensors = read_weights_file(Path(spec.weights), where)
+    tensors = {name: tensor for name, tensor in tensors.items() if name not in head}
     body = {name: body[name] for name in body if name in tensors or name not in optional}
-    _check_weights_match(tensors, body, network or spec.backbone, where)
+    return check_weights(tensors, body, network or spec.backbone, where)
+
+
+def check_weights(
+    tensors: Mapping[str, Tensor], body: Mapping[str, tuple[int, ...]], network: str, where: str
+) -> dict[str, Tensor]:
+    """Return the tensors as float32, if they are finite and have the names and shapes of `body`.
+
+    Raises:
+        ScenarioError: E127 otherwise
+    """
+    tensors = {name: t for name, t in tensors.items() if not name.endswith(".num_batches_tracked")}
+    _check_weights_match(tensors, body, network, where)
     values = {name: tensor.to(torch.float32) for name, tensor in tensors.items()}
     broken = [name for name, tensor in values.items() if not bool(torch.isfinite(tensor).all())]
     if broken:
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
-            f"values that are not finite: {_shorten_names(broken)}",
+            f"values that are not finite: {shorten_names(broken)}",
             where=where,
             fix="use an intact file",
         )
     return values
 
 
-def _from_file(path: Path, where: str) -> dict[str, Tensor]:
+def read_weights_file(path: Path, where: str) -> dict[str, Tensor]:
+    """Return the tensors of a safetensors file; of a twin's model with its frozen layers.
+
+    Raises:
+        P2pftlError: E127 if it cannot be read; E501 if the frozen layers are missing
+    """
     from safetensors import SafetensorError, safe_open
 
     if not path.is_file():
         others = [other.name for other in path.parent.glob("*.safetensors")]
         fix = suggest_name(path.name, others) if others else "give the path of a .safetensors file"
         raise ScenarioError(codes.INVALID_WEIGHTS, "no such file", where=where, fix=fix)
+    if read_card(path) is not None:
+        return {name: torch.from_numpy(part) for name, part in read_model_file(path)[1].items()}
     try:
         with safe_open(path, framework="pt") as file:
             return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a mapping)
@@ -116,37 +133,39 @@ def _from_file(path: Path, where: str) -> dict[str, Tensor]:
         ) from None
 
 
+def find_torchvision_weights(name: str, weights: str, where: str) -> Any:
+    """Return the member `weights` of torchvision's enumeration for the network `name`.
+
+    Raises:
+        ScenarioError: E127 if there is none
+    """
+    from torchvision.models import get_model_weights, list_models
+
+    if name not in list_models():
+        problem = f"torchvision has no weights for the backbone {name}"
+        raise ScenarioError(codes.INVALID_WEIGHTS, problem, where=where, fix=_FILE_HINT)
+    members = get_model_weights(name).__members__
+    if weights not in members:
+        raise ScenarioError(
+            codes.INVALID_WEIGHTS,
+            f"neither a .safetensors file nor torchvision weights of {name}",
+            where=where,
+            fix=f"{suggest_name(weights, members)}; or {_FILE_HINT}",
+        )
+    return members[weights]
+
+
 def download_torchvision_weights(spec: ModelSpec, where: str) -> dict[str, Tensor]:
     """Return the torchvision weights that `spec` names, from its cache if they are there."""
-    file_hint = "give the path of a .safetensors file, or null"
-    if spec.backbone == "compact":
-        raise ScenarioError(
-            codes.INVALID_WEIGHTS,
-            "torchvision has no weights for the backbone compact",
-            where=where,
-            fix=file_hint,
-        )
-    from torchvision.models import get_model_weights
-
-    members = get_model_weights(spec.body.rpartition(":")[2]).__members__
-    if spec.weights not in members:
-        fix = f"{suggest_name(str(spec.weights), members)}; or {file_hint}"
-        raise ScenarioError(
-            codes.INVALID_WEIGHTS,
-            f"neither a .safetensors file nor torchvision weights of {spec.backbone}",
-            where=where,
-            fix=fix,
-        )
+    weights = find_torchvision_weights(spec.body.rpartition(":")[2], str(spec.weights), where)
     try:
-        state: dict[str, Tensor] = members[spec.weights].get_state_dict(
-            progress=False, check_hash=True, weights_only=True
-        )
+        state = weights.get_state_dict(progress=True, check_hash=True, weights_only=True)
     except (OSError, RuntimeError):
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
             "the download failed; is this machine offline?",
             where=where,
-            fix=f"copy {members[spec.weights].url} to {get_dir()}/checkpoints, or {file_hint}",
+            fix=f"copy {weights.url} to {get_dir()}/checkpoints, or {_FILE_HINT}",
         ) from None
     # Its files for densenet are older than its names of the layers.
     return {re.sub(_OLD_DENSENET_NAME, r"\1\2", name): state[name] for name in state}
@@ -157,20 +176,20 @@ def _check_weights_match(
 ) -> None:
     complaints = []
     if missing := [name for name in body if name not in tensors]:
-        complaints.append(f"missing {_shorten_names(missing)}")
+        complaints.append(f"missing {shorten_names(missing)}")
     if extra := [name for name in tensors if name not in body]:
-        complaints.append(f"extra {_shorten_names(extra)}")
+        complaints.append(f"extra {shorten_names(extra)}")
     shapes = [
         f"{name} {list(tensors[name].shape)} instead of {list(shape)}"
         for name, shape in body.items()
         if name in tensors and tuple(tensors[name].shape) != shape
     ]
     if shapes:
-        complaints.append(f"wrong shape {_shorten_names(shapes)}")
+        complaints.append(f"wrong shape {shorten_names(shapes)}")
     if integers := [
         name for name, tensor in tensors.items() if name in body and not tensor.is_floating_point()
     ]:
-        complaints.append(f"not floating point {_shorten_names(integers)}")
+        complaints.append(f"not floating point {shorten_names(integers)}")
     if complaints:
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
@@ -180,6 +199,7 @@ def _check_weights_match(
         )
 
 
-def _shorten_names(names: Sequence[str]) -> str:
+def shorten_names(names: Sequence[str]) -> str:
+    """Return the first few names, and how many more there are."""
     more = len(names) - _MAX_NAMES
     return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

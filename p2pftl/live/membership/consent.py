@@ -213,6 +213,9 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
     declared = [_look_up(scenario, "data", key) for key in ("classes", "targets", "structures")]
     names = next((value for value in declared if value and isinstance(value, list | dict)), ())
     rows.append(("task", f"{terms.outline.task}: {', '.join(map(str, names))}"))
+    if sha256 := _look_up(scenario, "model", "sha256"):
+        name = _look_up(scenario, "model", "use") or _look_up(scenario, "model", "backbone")
+        rows.append(("model", f"{name}, with the weights in this file (SHA-256 {sha256})"))
     if knowledge := terms.outline.knowledge:
         rows.append(("knowledge", f"{knowledge}, which may add class statistics to the parameters"))
     code = [

@@ -31,7 +31,7 @@ from p2pftl.protocol.security.keys import KeyRing
 from p2pftl.protocol.transport.mailbox import Mailbox
 from p2pftl.protocol.transport.messages import Message
 from p2pftl.protocol.twin import Twin
-from p2pftl.runner.final_models import find_pretrained_constants, save_final_models
+from p2pftl.runner.final_models import save_final_models, store_frozen_layers
 from p2pftl.runner.run_folder import PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import PRIVATE, CheckpointStore, translate_disk_errors
@@ -178,8 +178,8 @@ class Host:
         self, files: object, plan: Plan, folder: Path, card: Mapping[str, Any], digest: str
     ) -> None:
         """Write the twin's last and best model; see `run` and `save_final_models`."""
-        constants = find_pretrained_constants(plan)
-        save_final_models(plan, [self.name], self, folder, {self.name: card}, constants, digest)
+        frozen = store_frozen_layers(plan, folder)
+        save_final_models(plan, [self.name], self, folder, {self.name: card}, frozen, digest)
 
     def vector(self, name: str) -> Vector:
         assert isinstance(self.peer, Twin)

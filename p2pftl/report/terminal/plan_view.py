@@ -55,7 +55,11 @@ def print_plan(
     )
     screen.print(_build_twin_table(facts))
     screen.print(_build_incident_table(facts["incidents"]))
-    for note in (*facts["topology"].get("notes", ()), *plan.data_notes):
+    for note in (
+        *facts["topology"].get("notes", ()),
+        *facts["model"].get("notes", ()),
+        *plan.data_notes,
+    ):
         screen.print(Text("note ", "yellow").append(note, "default"))
     warnings = list(facts.get("robustness", {}).get("warnings", ()))
     if facts.get("secure_aggregation", {}).get("exposed"):
@@ -192,7 +196,7 @@ def _describe_model(facts: Mapping[str, Any]) -> str:
     if model.get("adapters"):
         words.append(f"adapters {model['adapters']}")
     if model.get("embedding") == "all":
-        words.append("a head on all layers")
+        words.append("a head on several depths")
     words.append(model.get("precision", "fp32"))
     return ", ".join(words)
 

@@ -13,7 +13,7 @@ from p2pftl.data.cohort import DataSource
 from p2pftl.data.kernel_table import BUILT_IN_KERNELS
 from p2pftl.data.sources.domains import Domains
 from p2pftl.errors import P2pftlError, suggest_name
-from p2pftl.learning.config import CustomModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.transfer import DFedPGP, FixBN
 from p2pftl.scanner.simulator.faults import affects_images
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
@@ -44,7 +44,13 @@ from p2pftl.world.incidents import DeviceFault
 from p2pftl.world.timeline import check_incidents
 
 _GREY_DATA = ("images", "npz", "coco_boxes")
-_TORCHVISION_WEIGHTS = ("DEFAULT", "IMAGENET1K_V1")
+_TORCHVISION_WEIGHTS = (
+    "DEFAULT",
+    "IMAGENET1K_V1",
+    "IMAGENET1K_V2",
+    "IMAGENET1K_SWAG_E2E_V1",
+    "IMAGENET1K_SWAG_LINEAR_V1",
+)
 # Keys of an incident that an error may be about; the first that the file contains is reported.
 _REPORTED_KEYS = {
     codes.UNKNOWN_TWIN: ("twin", "link", "groups"),
@@ -124,11 +130,8 @@ def _check_first_weights(scenario: Scenario) -> Iterator[Contradiction]:
             "set model.weights, or leave `head` out",
         )
     yield from _check_weights_source(scenario.weights, scenario.weights_key)
-    if (
-        isinstance(scenario.model, CustomModelSpec)
-        and weights in _TORCHVISION_WEIGHTS
-        and not scenario.model.backbone.startswith("torchvision.models:")
-    ):
+    name = scenario.model.backbone.removeprefix("torchvision.models:")
+    if weights in _TORCHVISION_WEIGHTS and not name.isidentifier():
         yield Contradiction(
             codes.INVALID_WEIGHTS,
             ("model", "weights"),
@@ -292,14 +295,13 @@ def _check_aggregator(scenario: Scenario) -> Iterator[Contradiction]:
             )
     if transfer == "adapters" and not scenario.model.adapters:
         has_none = (
-            isinstance(scenario.model, CustomModelSpec)
-            or "model.adapters" in scenario.task.unsupported
+            type(scenario.model) is not ModelSpec or "model.adapters" in scenario.task.unsupported
         )
         yield Contradiction(
             codes.CONFLICTING_SETTINGS,
             ("transfer",),
             "only adapters are trained, but the model has none",
-            "use transfer: head; only the built-in classifiers can have adapters"
+            "use transfer: lora; only the built-in classifiers can have adapters"
             if has_none
             else "add adapters to the model, model: {adapters: 8}, or use transfer: head",
         )

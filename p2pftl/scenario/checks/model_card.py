@@ -28,6 +28,8 @@ class _Input(_Strict):
     slices: _Count | None
     spacing: Annotated[tuple[_Length, _Length, _Length], Strict(False)] | None
     stretch: bool
+    mean: list[float] | None = None
+    std: list[_Length] | None = None
     deep_range: Annotated[tuple[float, float], Strict(False)] | None
 
 
@@ -38,6 +40,7 @@ class _Card(_Strict):
     classes: list[str]
     task: dict[str, Any]
     model: dict[str, Any]
+    architecture: dict[str, Any] | None = None
     input: _Input
     outputs: dict[str, float]
     caveats: list[str]

@@ -7,8 +7,10 @@ from dataclasses import MISSING, fields, is_dataclass
 from typing import Any
 
 from p2pftl.data.sources.domains import Domains
+from p2pftl.learning.config import PretrainedSpec
 from p2pftl.policy_files import get_policy_file
 from p2pftl.registry import find_policy, get_policy_name, list_policies
+from p2pftl.scenario.pretraining import EXAMPLE_MODEL, find_window_conflicts
 from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.knowledge.policies import has_extra_parameters, needs_embeddings
 from p2pftl.tasks.interfaces import Conflict, DataKind, join_names
@@ -41,6 +43,7 @@ def find_task_conflicts(scenario: Scenario) -> Iterator[Conflict]:
             "`augment` makes new images each time, so none are fixed",
             LEAVE_OUT,
         )
+    yield from find_window_conflicts(scenario)
     yield from _check_metrics(scenario)
     yield from _check_knowledge(scenario)
     yield from scenario.task.find_conflicts(scenario)
@@ -53,9 +56,13 @@ def _check_volumes(scenario: Scenario) -> Iterator[Conflict]:
     problem = "this is for slices, and the data are volumes"
     for key in ("model.backbone", "knowledge.backbone"):
         if _read_setting(scenario, key)[0] not in (None, "compact"):
-            fix = 'use compact, or a model for volumes such as "torchvision.models.video:r3d_18"'
+            fix = (
+                f"use compact, {EXAMPLE_MODEL} on each slice, or a model for volumes such as"
+                ' "torchvision.models.video:r3d_18"'
+            )
             yield tuple(key.split(".")), problem, fix
-    for key in ("model.adapters", "model.embedding", "device", "arrivals"):
+    embedding = () if isinstance(scenario.model, PretrainedSpec) else ("model.embedding",)
+    for key in ("model.adapters", *embedding, "device", "arrivals"):
         value, default = _read_setting(scenario, key)
         if value != default:
             yield tuple(key.split(".")), problem, LEAVE_OUT

@@ -43,7 +43,9 @@ from p2pftl.policy_files import (
 )
 from p2pftl.registry import FunctionOrName, NestedPolicy, find_policy, list_policies
 
-PATH_KEYS = frozenset({"path", "manifest", "boxes", "annotations", "folder", "file", "scenario"})
+PATH_KEYS = frozenset(
+    {"path", "manifest", "boxes", "annotations", "folder", "file", "config_file", "scenario"}
+)
 
 
 def make_validation_error(

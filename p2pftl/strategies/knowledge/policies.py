@@ -466,6 +466,7 @@ def extend_layout(layout: ParameterLayout, spec: ModelSpec, knowledge: Any) -> P
         layout.kinds + extra.kinds,
         layout.groups + extra.groups,
         layout.channels_last,
+        layout.frozen,
     )
 
 
@@ -478,6 +479,7 @@ def strip_extra_layout(layout: ParameterLayout) -> ParameterLayout:
         layout.kinds[:size],
         layout.groups[:size],
         layout.channels_last,
+        layout.frozen,
     )
 
 

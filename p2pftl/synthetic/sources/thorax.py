@@ -27,6 +27,7 @@ from p2pftl.data.cohort import (
     Sample,
     Shard,
     TrueAnatomy,
+    Window,
 )
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.data.scanner import Scanner
@@ -76,6 +77,7 @@ class SyntheticCT(DataSource):
         slices: slices per patient, through the lesion or, in a normal patient, a possible place
         size: side of the images in pixels
         cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
+        window: (centre, width) in HU of the values that the network sees
     """
 
     task: SyntheticTask = "ggo"
@@ -83,6 +85,7 @@ class SyntheticCT(DataSource):
     slices: Annotated[int, Interval(ge=1, le=64)] = 2
     size: Literal[128, 256] = 128
     cache: str = ""
+    window: Window = (-550.0, 1500.0)
 
     def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
         """List the samples, before any image exists.
@@ -160,7 +163,7 @@ class SyntheticCT(DataSource):
                 )
             pixels[row] = np.rint(hu)
         labels = np.array([sample.label for sample in samples], np.int64)
-        return Cohort(pixels, labels, "HU", pixel_mm=float(np.median(sides)) if sides else 0.0)
+        return Cohort(pixels, labels, "HU", self.window, float(np.median(sides)) if sides else 0.0)
 
     def load_anatomy(
         self, samples: Sequence[Sample], slice_mm: float, kvp: float = REFERENCE_KV

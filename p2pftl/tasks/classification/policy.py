@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from p2pftl.learning.config import CLASSIFICATION_METRICS, Compute
+from p2pftl.learning.transfer import Trainable
 from p2pftl.metrics import ImageMetric, MetricSet
 from p2pftl.rng import derive_seed
 from p2pftl.strategies.knowledge.experts import Experts
@@ -71,7 +72,7 @@ class Classification(NetworkTask):
         from p2pftl.learning.networks.build import build_model
 
         spec = replace(data.model, image_size=data.size)
-        return build_model(spec, len(data.classes), seed, compute)
+        return build_model(spec, len(data.classes), seed, compute, data.trainable)
 
     def make_example_targets(self, outputs: Tensor) -> Tensor:
         import torch
@@ -135,11 +136,11 @@ def _extend_task(task: ClassificationTask, setup: TwinSetup) -> Task:
         from p2pftl.tasks.classification.proxy import ProxyTask
 
         seed = derive_seed(setup.seed, "proxy")
+        # A proxy with the model's architecture is trained as the model is, another one as a whole.
+        trainable = Trainable() if policy.backbone else setup.data.trainable
+        arguments = policy.proxy_spec(spec), task.classes, seed, setup.compute, trainable
         network = setup.make_once(
-            "proxy",
-            lambda: build_model(
-                policy.proxy_spec(spec), len(setup.data.classes), seed, setup.compute
-            ),
+            "proxy", lambda: build_model(*arguments).share_constants(task.model)
         )
         return ProxyTask(
             task, policy, layout, network, setup.make_once("first proxy", network.to_vector)

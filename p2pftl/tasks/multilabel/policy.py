@@ -32,6 +32,7 @@ class Multilabel(TargetTask):
     and metrics.
     """
 
+    needs_logits: ClassVar[bool] = True
     metrics: ClassVar[MetricSet] = MetricSet(
         (
             Metric("auroc", "AUROC", description="mean over the labels"),

@@ -92,6 +92,7 @@ class Segmentation(NetworkTask):
         "arrivals": "new studies are single slices without masks, and the data are volumes",
     }
     has_class_logits: ClassVar[bool] = True
+    needs_logits: ClassVar[bool] = True
     repeats_inputs: ClassVar[bool] = False
 
     def __post_init__(self) -> None:

@@ -1,0 +1,122 @@
+"""Low-rank adaptation, LoRA (Hu et al. 2022, arXiv:2106.09685), through peft.
+
+This module imports no torch until a network is changed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated
+
+from annotated_types import Ge, Gt, Interval, Lt
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.learning.networks.model_file import LORA_SCALE
+from p2pftl.learning.transfer import PartialTransfer
+from p2pftl.optional import require_extra
+from p2pftl.params import ParameterLayout
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+
+@dataclass(frozen=True)
+class Lora(PartialTransfer):
+    """Train and share the head, and a low-rank update W + (alpha / rank) B A of each frozen layer.
+
+    Twins average A and B, not their product. Norm layers and their statistics stay frozen.
+
+    Attributes:
+        rank: rank of each update
+        alpha: scale of the updates, null for twice the rank
+        dropout: probability of dropout on the input of each update
+        targets: names of the layers to adapt, or their endings, such as q_proj; empty for all
+            linear and convolutional layers between the first layer and the head
+    """
+
+    rank: Annotated[int, Interval(ge=1, le=1024)] = 8
+    alpha: Annotated[float, Gt(0)] | None = None
+    dropout: Annotated[float, Ge(0), Lt(1)] = 0.0
+    targets: tuple[str, ...] = ()
+
+    def select(self, layout: ParameterLayout) -> Iterable[str]:
+        names = [name for name in layout.names if ".lora_A." in name or ".lora_B." in name]
+        if not names:
+            raise _make_error("the network of this task cannot have LoRA", "use transfer: full")
+        return names
+
+    def add_layers(self, module: nn.Module, layout: ParameterLayout, example: Tensor) -> bool:
+        require_extra("pretrained", "transfer: lora", code=codes.USER_CODE_NOT_LOADED)
+        import peft
+        import torch
+
+        targets, alpha = self._choose_targets(module, layout, example), self.alpha or 2 * self.rank
+        trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        config = peft.LoraConfig(
+            r=self.rank,
+            lora_alpha=alpha,  # type: ignore[arg-type]
+            lora_dropout=self.dropout,
+            target_modules="|".join(map(re.escape, targets)),  # a list would match endings
+        )
+        peft.inject_adapter_in_model(config, module)
+        for parameter in trainable:  # peft froze them; `select` decides that
+            parameter.requires_grad_()
+        for path in targets:  # so that a saved model can be merged without peft
+            module.get_submodule(path).register_buffer(
+                LORA_SCALE, torch.tensor([alpha / self.rank])
+            )
+        return True
+
+    def _choose_targets(
+        self, module: nn.Module, layout: ParameterLayout, example: Tensor
+    ) -> list[str]:
+        paths = _list_adaptable_layers(module, layout, example)
+        for target in self.targets:
+            if not any(f".{path}".endswith(f".{target}") for path in paths):
+                endings = sorted({path.rpartition(".")[2] for path in paths})
+                problem = f"targets: no linear or convolutional layer {target} can be adapted"
+                raise _make_error(problem, suggest_name(target, endings))
+        if self.targets:
+            wanted = tuple(f".{target}" for target in self.targets)
+            return [path for path in paths if f".{path}".endswith(wanted)]
+        if not paths:
+            problem = "the network has no linear or convolutional layer below its head"
+            raise _make_error(problem, "use transfer: full")
+        return paths[1:] or paths
+
+
+def _list_adaptable_layers(
+    module: nn.Module, layout: ParameterLayout, example: Tensor
+) -> list[str]:
+    """Return the layers below the head whose update takes effect and can be merged, in order.
+
+    That leaves out layers whose weight is tied, or is used without calling them, and subclasses.
+    """
+    import torch
+    from torch import nn
+
+    from p2pftl.learning.networks.structure import list_used_modules
+
+    owners = Counter(id(part) for _, part in module.named_parameters(remove_duplicate=False))
+    head = layout.names_in_groups(layout.depth - 1)
+
+    def is_adaptable(path: str) -> bool:
+        layer = module.get_submodule(path)
+        if type(layer) in (nn.Conv2d, nn.Conv3d):
+            assert isinstance(layer, nn.Conv2d | nn.Conv3d)
+            is_plain = layer.groups == max(layer.dilation) == 1 and layer.padding_mode == "zeros"
+        else:
+            is_plain = type(layer) is nn.Linear
+        return is_plain and owners[id(layer.weight)] == 1 and f"{path}.weight" not in head
+
+    module.eval()
+    with torch.no_grad():
+        return list(filter(is_adaptable, list_used_modules(module, lambda: module(example))))
+
+
+def _make_error(problem: str, fix: str) -> ScenarioError:
+    return ScenarioError(codes.OUT_OF_RANGE, problem, where="transfer: lora", fix=fix)

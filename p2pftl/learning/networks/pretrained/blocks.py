@@ -1,0 +1,93 @@
+"""Divide any backbone into blocks, and choose the depths that a head looks at."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import nn
+
+MIN_RESOLUTIONS = 3  # a backbone with fewer is looked at in even steps, as a transformer is
+EVEN_STEPS = 4
+_CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
+
+
+def find_blocks(backbone: nn.Module, used: Sequence[str]) -> list[str]:
+    """Return the paths of the residual or transformer blocks, in the order of their use.
+
+    A block is an element with weights of a list of layers, unless it is a stage of several blocks.
+    In a backbone that repeats its blocks without a list (GoogLeNet), each child with weights is.
+
+    Args:
+        used: paths of the modules that a forward pass calls, in order
+    """
+    children = {path: part for path, part in backbone.named_children() if _has_weights(part)}
+    blocks = {*_iterate_blocks(backbone, "")}.intersection(used)
+    kinds = [type(part) for part in children.values() if not _is_stage(part)]
+    if len(blocks) < 2 or max(map(kinds.count, kinds), default=0) > 2:
+        blocks = {*children}
+    return [path for path in used if path in blocks]
+
+
+def group_modules(blocks: Sequence[str], used: Sequence[str]) -> list[list[str]]:
+    """Return the paths in each layer group: the stem, then each block with what follows it."""
+    groups: list[list[str]] = [[]]
+    for path in used:
+        if path in blocks:
+            groups.append([path])
+        elif path and not any(
+            f"{b}.".startswith(f"{path}.") or path.startswith(f"{b}.") for b in blocks
+        ):
+            groups[-1].append(path)
+    return groups
+
+
+def choose_levels(shapes: Sequence[torch.Size]) -> list[int]:
+    """Return the numbers of the blocks whose outputs the head sees.
+
+    They are the last block of each resolution, or else blocks in even steps.
+
+    Args:
+        shapes: output of each block; vectors are left to the backbone's own embedding
+    """
+    maps = [number for number, shape in enumerate(shapes) if len(shape) in (3, 4)]
+    last_by_resolution = {count_positions(shapes[number]): number for number in maps}
+    if len(last_by_resolution) >= MIN_RESOLUTIONS:
+        return sorted(last_by_resolution.values())
+    steps = range(1, EVEN_STEPS + 1) if maps else ()
+    return sorted({maps[-(-step * len(maps) // EVEN_STEPS) - 1] for step in steps})
+
+
+def count_positions(shape: torch.Size) -> int:
+    """Return the pixels or tokens of features of a square image, [B, C, H, W] or [B, ..., C]."""
+    return shape[2:].numel() if is_channels_first(shape) else shape[1:-1].numel()
+
+
+def is_channels_first(shape: torch.Size) -> bool:
+    """Return whether features of a square image are [B, C, H, W], not [B, H, W, C] or tokens."""
+    return len(shape) == 4 and bool(shape[2] == shape[3])
+
+
+def _iterate_blocks(module: nn.Module, path: str) -> Iterator[str]:
+    for name, child in module.named_children():
+        inner = f"{path}.{name}" if path else name
+        if not isinstance(module, _CONTAINERS) or _is_stage(child):
+            yield from _iterate_blocks(child, inner)
+        elif _has_weights(child):
+            yield inner
+
+
+def _is_stage(module: nn.Module) -> bool:
+    lists = (getattr(module, name, None) for name in ("blocks", "layers"))
+    return (
+        type(module) in _CONTAINERS
+        or "Stage" in type(module).__name__
+        or any(
+            isinstance(part, _CONTAINERS) and len({*map(type, part.children())}) == 1
+            for part in lists
+        )
+    )
+
+
+def _has_weights(module: nn.Module) -> bool:
+    return any(parameter.dim() > 1 for parameter in module.parameters())

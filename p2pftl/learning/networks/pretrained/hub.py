@@ -1,0 +1,225 @@
+"""Fetch the files of a pretrained model once, and pin its revision, weights and input.
+
+Only config.json, preprocessor_config.json and model.safetensors are ever fetched: no pickle and no
+code. This module imports torch only for the names of torchvision.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.learning.config import ModelSpec, PretrainedSpec
+from p2pftl.learning.networks.model_file import hash_tensors
+from p2pftl.optional import require_extra
+
+CONFIG, PREPROCESSOR, WEIGHTS = "config.json", "preprocessor_config.json", "model.safetensors"
+LOCAL_OWNER = "local"
+"""Stands for the owner in the name of a model that is given as a folder."""
+_UNUSED_KEYS = ("id2label", "label2id", "label_names", "label_descriptions")
+
+
+def pin_model(spec: ModelSpec, *, use_hub: bool = True) -> ModelSpec:
+    """Return `spec` with all that its files say, and their hash; download them if need be.
+
+    Args:
+        use_hub: whether files may come from the Hugging Face Hub or its cache
+
+    Raises:
+        P2pftlError: E127 if the files cannot be had, or are not those that `spec` pins; E139 if a
+            package is missing
+    """
+    if isinstance(spec, PretrainedSpec):
+        spec = _read_torchvision(spec) if spec.is_torchvision else _read_files(spec, use_hub)
+    weights = spec.checkpoint if isinstance(spec, PretrainedSpec) else spec.weights
+    found = None if weights is None else _hash_weights(spec, weights)
+    if spec.sha256 not in (None, found):
+        raise ScenarioError(
+            codes.INVALID_WEIGHTS,
+            f"these are not the pinned weights: their SHA-256 is {found or 'none'}",
+            where=f"model.sha256 = {spec.sha256}",
+            fix="restore the pinned weights; to use others, remove model.sha256",
+        )
+    return replace(spec, sha256=found)
+
+
+def _hash_weights(spec: ModelSpec, weights: str) -> str:
+    if weights.endswith(".safetensors"):
+        status = os.stat(weights)
+        return _hash_file(weights, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    from p2pftl.learning.networks.weights import download_torchvision_weights
+
+    tensors = download_torchvision_weights(spec, f"model.weights = {weights}")
+    return hash_tensors({name: tensor.numpy() for name, tensor in tensors.items()})
+
+
+@lru_cache
+def _hash_file(path: str, *stamp: int) -> str:
+    """Return the SHA-256 of a file; it is read again only if its `stamp` changes."""
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _read_torchvision(spec: PretrainedSpec) -> PretrainedSpec:
+    from torchvision import models
+
+    from p2pftl.learning.networks.weights import find_torchvision_weights
+
+    if spec.backbone not in (names := models.list_models(models)):
+        others = ["compact", "squeezenet1_1_linear", *names]
+        raise ScenarioError(
+            codes.UNKNOWN_POLICY,
+            "neither a built-in network nor a classifier of torchvision (a model of the Hugging"
+            " Face Hub is OWNER/NAME, a folder ./NAME, a network of your own FILE:NAME)",
+            where=f"model.use = {spec.backbone}",
+            fix=suggest_name(spec.backbone, others),
+        )
+    is_named = spec.weights and not spec.weights.endswith(".safetensors")
+    member, where = str(spec.weights) if is_named else "DEFAULT", f"model.weights = {spec.weights}"
+    preset = find_torchvision_weights(spec.backbone, member, where).transforms()
+    return _fill_input(spec, preset.crop_size[0], preset.mean, preset.std)
+
+
+def _read_files(spec: PretrainedSpec, use_hub: bool) -> PretrainedSpec:
+    where = f"model.use = {spec.backbone}"
+    require_extra("pretrained", where, code=codes.USER_CODE_NOT_LOADED)
+    if None in (spec.config_file, spec.weights) and (not use_hub or _is_local(spec)):
+        problem = "its files are not given, and nothing may be downloaded for it"
+        raise _make_error(spec, problem, "set model.weights and model.config_file")
+    file = Path(spec.config_file or _fetch(spec, CONFIG))
+    if spec.config_file is None:  # from here on a commit, because a branch may move
+        spec = replace(spec, revision=file.parent.name)
+    config = {key: part for key, part in _read_json(spec, file).items() if key not in _UNUSED_KEYS}
+    spec = _read_input(replace(spec, architecture=json.dumps(config)), config, file)
+    if spec.weights is not None:
+        return replace(spec, hub_files=(str(file),))
+    weights = _fetch(spec, WEIGHTS)
+    return replace(spec, revision=Path(weights).parent.name, hub_files=(str(file), weights))
+
+
+def _is_local(spec: PretrainedSpec) -> bool:
+    return spec.backbone.startswith(f"{LOCAL_OWNER}/")
+
+
+def _read_input(spec: PretrainedSpec, config: Mapping[str, Any], file: Path) -> PretrainedSpec:
+    """Return `spec` with size, mean and standard deviation of its input; `file` has `config`."""
+    if isinstance(preset := config.get("pretrained_cfg"), dict):  # timm
+        size = _find_number(preset.get("input_size"), -1)
+        return _fill_input(spec, size, preset.get("mean"), preset.get("std"))
+    if "model_type" not in config:
+        problem = f"its {CONFIG} is neither of timm nor of transformers"
+        raise _make_error(spec, problem, "name its class instead, as FILE:NAME")
+    preprocessor = file.with_name(PREPROCESSOR)
+    if spec.config_file is None and not (spec.size and spec.mean and spec.std):
+        with suppress(ScenarioError):  # `_fill_input` says what is missing then
+            preprocessor = Path(_fetch(spec, PREPROCESSOR))
+    preset = _read_json(spec, preprocessor) if preprocessor.is_file() else {}
+    crop = preset.get("crop_size") if preset.get("do_center_crop", True) else None
+    sizes = (crop, preset.get("size"), config.get("image_size"))
+    size = next(filter(None, (_find_number(part, 0) for part in sizes)), None)
+    if not preset.get("do_normalize", True):
+        return _fill_input(spec, size, [0.0], [1.0])
+    return _fill_input(spec, size, preset.get("image_mean"), preset.get("image_std"))
+
+
+def _find_number(value: Any, index: int) -> int | None:
+    """Return the side of an image as configurations give it: a number, a list or a mapping."""
+    parts = [*value.values()] if isinstance(value, Mapping) else value
+    side = parts[index] if isinstance(parts, list) and parts else parts
+    return side if isinstance(side, int) else None
+
+
+def _fill_input(spec: PretrainedSpec, size: int | None, mean: Any, std: Any) -> PretrainedSpec:
+    """Return `spec` with the input that the configuration gives, where it sets none itself."""
+    numbers = {
+        key: tuple(map(float, value))
+        for key, value in (("mean", mean), ("std", std))
+        if isinstance(value, list | tuple) and all(isinstance(x, int | float) for x in value)
+    }
+    spec = replace(
+        spec,
+        size=spec.size or size,
+        mean=spec.mean or numbers.get("mean"),
+        std=spec.std or numbers.get("std"),
+    )
+    if missing := [f"model.{key}" for key in ("size", "mean", "std") if not getattr(spec, key)]:
+        problem = f"its configuration does not describe an input image ({', '.join(missing)})"
+        fix = f"if it is a model for images, set these keys, or add its {PREPROCESSOR}"
+        raise _make_error(spec, problem, fix)
+    return spec
+
+
+def _fetch(spec: PretrainedSpec, name: str) -> str:
+    """Return the path of a file in the hub's cache; the network is used only if it is not there."""
+    from huggingface_hub import hf_hub_download, try_to_load_from_cache
+
+    try:
+        cached = try_to_load_from_cache(spec.backbone, name, revision=spec.revision)
+        if isinstance(cached, str):
+            return cached
+        with _silence_retries():
+            return hf_hub_download(spec.backbone, name, revision=spec.revision)
+    except Exception as error:  # the hub and its HTTP client raise many kinds
+        raise _explain_failed_download(spec, name, error) from None
+
+
+@contextmanager
+def _silence_retries() -> Iterator[None]:
+    """Hide the hub's log of retries, so that a failure is one error."""
+    logger = logging.getLogger("huggingface_hub")
+    level = logger.level
+    logger.setLevel(logging.ERROR)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
+
+
+def _explain_failed_download(spec: PretrainedSpec, name: str, error: Exception) -> ScenarioError:
+    from huggingface_hub import constants, errors
+
+    if isinstance(error, errors.RemoteEntryNotFoundError):
+        problem = f"the hub has no {name} for it; pickled weights are never loaded"
+        return _make_error(spec, problem, "save it with save_pretrained(), and give that folder")
+    if isinstance(error, errors.RevisionNotFoundError):
+        return _make_error(spec, f"the hub has no revision {spec.revision}", "leave it out")
+    if isinstance(error, errors.RepositoryNotFoundError | errors.HFValidationError):
+        fix = "check the name; a private or gated model needs hf auth login; a folder is ./NAME"
+        return _make_error(spec, "the hub has no such model for you", fix)
+    if isinstance(error, OSError) and error.strerror:
+        problem = f"it cannot be stored in {constants.HF_HUB_CACHE} ({error.strerror})"
+        return _make_error(spec, problem, "free some space, or set HF_HOME")
+    revision = f" --revision {spec.revision}" if spec.revision else ""
+    return _make_error(
+        spec,
+        f"its {name} is not in the cache, and could not be downloaded",
+        f"check the name. If this machine is offline, run `hf download {spec.backbone}{revision}`"
+        f" on another, and copy the folder models--{spec.backbone.replace('/', '--')} from its"
+        f" ~/.cache/huggingface/hub to {constants.HF_HUB_CACHE}",
+    )
+
+
+def _read_json(spec: PretrainedSpec, file: Path) -> dict[str, Any]:
+    try:
+        content = json.loads(file.read_bytes())
+    except (OSError, ValueError, RecursionError):
+        content = None
+    if not isinstance(content, dict):
+        raise _make_error(spec, f"{file} is missing, or no JSON object", "copy it again")
+    return content
+
+
+def _make_error(spec: PretrainedSpec, problem: str, fix: str) -> ScenarioError:
+    return ScenarioError(
+        codes.INVALID_WEIGHTS, problem, where=f"model.use = {spec.backbone}", fix=fix
+    )

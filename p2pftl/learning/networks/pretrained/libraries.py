@@ -1,0 +1,202 @@
+"""Build a backbone without its classifier, with timm, transformers or torchvision.
+
+A configuration is untrusted: it may come with a model file or a federation. It can choose among the
+installed architectures and their sizes, but cannot make a library fetch, read or run anything.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.networks.weights import check_weights, shorten_names
+from p2pftl.optional import require_extra
+
+Weights = Mapping[str, Tensor] | None
+
+_TIMM_LOADERS = ("pretrained", "checkpoint", "cache_dir", "features_only", "scriptable", "device")
+_TRANSFORMERS_LOADERS = ("_", "auto_map", "custom_", "quantization", "torch_dtype", "dtype")
+_WITH_AUXILIARY_HEADS = ("googlenet", "inception_v3")
+
+
+@dataclass(frozen=True)
+class Backbone:
+    """A network without its classifier.
+
+    Attributes:
+        embed: returns its own embedding [B, width] of normalised images [B, C, H, W]
+    """
+
+    module: nn.Module
+    embed: Callable[[nn.Module, Tensor], Tensor] = lambda module, images: module(images)
+
+
+def build_library_backbone(spec: PretrainedSpec, weights: Weights) -> Backbone:
+    """Return the backbone of a pinned `spec`.
+
+    Args:
+        weights: tensors under the library's names; None for random ones
+
+    Raises:
+        P2pftlError: E127 if configuration or weights do not fit, E139 if a package is missing
+        Exception: whatever the library raises
+    """
+    if spec.is_torchvision:
+        return _build_torchvision(spec, weights)
+    require_extra("pretrained", spec.backbone, code=codes.USER_CODE_NOT_LOADED)
+    config = json.loads(spec.architecture)
+    build = _build_timm if "pretrained_cfg" in config else _build_transformers
+    return build(spec, config, weights)
+
+
+def _build_torchvision(spec: PretrainedSpec, weights: Weights) -> Backbone:
+    from torchvision import models
+
+    if spec.backbone not in models.list_models(models):
+        raise _make_error("torchvision has no such classifier", "upgrade torchvision")
+    arguments: dict[str, Any] = {"image_size": spec.size} if spec.backbone[:4] == "vit_" else {}
+    if spec.backbone in _WITH_AUXILIARY_HEADS:  # as torchvision builds them for their weights
+        arguments = {"aux_logits": False, "transform_input": True, "init_weights": False}
+    module = models.get_model(spec.backbone, **arguments)
+    *_, classifier = (
+        path for path, part in module.named_modules() if isinstance(part, nn.Linear | nn.Conv2d)
+    )
+    module.set_submodule(classifier, nn.Identity())
+    _load_weights(module, weights, (classifier, "aux1", "aux2", "AuxLogits"), spec)
+    return Backbone(module)
+
+
+def _build_timm(spec: PretrainedSpec, config: Mapping[str, Any], weights: Weights) -> Backbone:
+    import timm
+
+    name, preset = str(config.get("architecture")), config["pretrained_cfg"]
+    if name not in timm.list_models():
+        raise _make_error(f"timm has no architecture {name}", "pip install --upgrade timm")
+    arguments = {key: config[key] for key in ("global_pool",) if key in config}
+    arguments |= config.get("model_args", {})
+    if refused := [key for key in arguments if key.startswith(_TIMM_LOADERS)]:
+        raise _make_error(f"its configuration sets {refused[0]}", "remove it from model_args")
+    overlay = {key: preset[key] for key in ("input_size", "fixed_input_size") if key in preset}
+    channels, _, side = preset["input_size"]
+    arguments |= {"num_classes": 0, "in_chans": channels, "pretrained_cfg_overlay": overlay}
+    module: Any = timm.create_model(name, **arguments)
+    classifier = module.pretrained_cfg["classifier"]
+    _load_weights(
+        module, weights, (classifier,) if isinstance(classifier, str) else classifier, spec
+    )
+    if spec.size != side and hasattr(module, "set_input_size"):
+        module.set_input_size(img_size=(spec.size, spec.size))  # resamples position embeddings
+    return Backbone(module)
+
+
+def _build_transformers(
+    spec: PretrainedSpec, values: Mapping[str, Any], weights: Weights
+) -> Backbone:
+    import transformers
+
+    values = _drop_loader_settings(values)
+    kind = str(values.pop("model_type", None))
+    if kind not in transformers.CONFIG_MAPPING:
+        problem = f"transformers has no architecture {kind}, and remote code is never run"
+        raise _make_error(problem, "upgrade transformers, or name its class as FILE:NAME")
+    if kind.startswith("timm") or values.keys() & {"backbone", "backbone_config", "decoder"}:
+        raise _make_error(f"{kind} is no plain image encoder", "name its backbone instead")
+    with _silence_transformers():
+        config = transformers.AutoConfig.for_model(kind, **values)
+        config = getattr(config, "vision_config", config)  # CLIP, SigLIP
+        if hasattr(config, "mask_ratio"):  # a masked autoencoder would hide most of the image
+            config.mask_ratio = 0.0
+        cls: Any = transformers.MODEL_MAPPING.get(type(config), None)
+        if getattr(cls, "main_input_name", "") != "pixel_values":
+            raise _make_error(f"{kind} is no model for images", "choose an image encoder")
+        module = _load_transformers_model(cls, config, weights)
+    can_resize = "interpolate_pos_encoding" in inspect.signature(module.forward).parameters
+    is_resized = can_resize and getattr(config, "image_size", spec.size) != spec.size
+    options = {"interpolate_pos_encoding": True} if is_resized else {}
+
+    def embed(module: nn.Module, images: Tensor) -> Tensor:
+        outputs = module(pixel_values=images, return_dict=True, **options)
+        if (pooled := outputs.get("pooler_output")) is not None:
+            return pooled.flatten(1)  # type: ignore[no-any-return]
+        hidden: Tensor = outputs["last_hidden_state"]
+        return hidden[:, 0] if hidden.dim() == 3 else hidden.mean((2, 3))
+
+    return Backbone(module, embed)
+
+
+def _load_transformers_model(cls: Any, config: Any, weights: Weights) -> nn.Module:
+    # ViT's pooler is a layer that image classifiers were not trained with.
+    options = {"add_pooling_layer": False} if config.model_type in ("vit", "deit") else {}
+    if weights is None:
+        return cls(config, **options)  # type: ignore[no-any-return]
+    module, report = cls.from_pretrained(
+        None,
+        config=config,
+        state_dict=dict(weights),
+        dtype=torch.float32,
+        output_loading_info=True,
+        ignore_mismatched_sizes=True,  # reported below
+        **options,
+    )
+    wrong = [*report["missing_keys"], *(entry[0] for entry in report["mismatched_keys"])]
+    wrong += [name for name, part in module.state_dict().items() if not part.isfinite().all()]
+    if wrong:
+        problem = f"its weights lack, or have unusable, {shorten_names(sorted(wrong))}"
+        raise _make_error(problem, "use the weights that belong to its configuration")
+    return module  # type: ignore[no-any-return]
+
+
+def _drop_loader_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a configuration without the keys that name code or kernels to download."""
+    return {
+        key: _drop_loader_settings(value) if isinstance(value, dict) else value
+        for key, value in values.items()
+        if not key.startswith(_TRANSFORMERS_LOADERS) and "implementation" not in key
+    }
+
+
+@contextmanager
+def _silence_transformers() -> Iterator[None]:
+    """Hide its report of the classifier that is left out, which every actor would print."""
+    import transformers
+
+    logging: Any = transformers.logging
+    verbosity, has_bar = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        logging.set_verbosity(verbosity)
+        if has_bar:
+            logging.enable_progress_bar()
+
+
+def _load_weights(
+    module: nn.Module, weights: Weights, classifiers: tuple[str, ...], spec: PretrainedSpec
+) -> None:
+    """Load every float tensor of `module`; the weights may have classifiers besides."""
+    if weights is None:
+        return
+    state, prefixes = module.state_dict(), tuple(f"{path}." for path in classifiers)
+    shapes = {name: tuple(part.shape) for name, part in state.items() if part.is_floating_point()}
+    body = {
+        name: tensor
+        for name, tensor in weights.items()
+        if name in shapes or not (name in state or name.startswith(prefixes))
+    }
+    module.load_state_dict(check_weights(body, shapes, spec.backbone, ""), strict=False)
+
+
+def _make_error(problem: str, fix: str) -> ScenarioError:
+    return ScenarioError(codes.INVALID_WEIGHTS, problem, fix=fix)

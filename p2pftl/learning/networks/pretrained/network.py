@@ -1,0 +1,165 @@
+"""A pretrained backbone under a new linear head, for CT slices and volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import interpolate, layer_norm
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.networks.backbones import HEAD_STD
+from p2pftl.learning.networks.inputs import Normalise
+from p2pftl.learning.networks.multilevel_head import summarize_features
+from p2pftl.learning.networks.pretrained.blocks import (
+    choose_levels,
+    find_blocks,
+    group_modules,
+    is_channels_first,
+)
+from p2pftl.learning.networks.pretrained.libraries import Backbone, build_library_backbone
+from p2pftl.learning.networks.structure import (
+    CONVOLUTIONS,
+    GroupedNetwork,
+    iterate_tensors,
+    list_used_modules,
+)
+from p2pftl.learning.networks.weights import download_torchvision_weights, read_weights_file
+
+Level = tuple[str, bool]
+"""Path of a block in the backbone, and whether its input is meant; else its output."""
+
+
+def build_pretrained_network(spec: PretrainedSpec, outputs: int) -> tuple[PretrainedNetwork, bool]:
+    """Return the network of a pinned `spec`, and whether `spec.weights` is still to be loaded.
+
+    That is so for a model of p2pftl; weights with the library's own names are loaded here.
+
+    Raises:
+        P2pftlError: E127 if configuration or weights do not fit, E139 if a package is missing
+        Exception: whatever the library or a forward pass raises
+    """
+    weights, where = None, f"model.weights = {spec.checkpoint}"
+    if spec.checkpoint is not None and spec.checkpoint.endswith(".safetensors"):
+        weights = read_weights_file(Path(spec.checkpoint), where)
+    elif spec.checkpoint is not None:
+        weights = download_torchvision_weights(spec, where)
+    is_ours = spec.weights is not None and any(n.startswith("backbone.") for n in weights or ())
+    if spec.head and not is_ours:
+        problem = "these weights have no head for your classes"
+        raise ScenarioError(codes.INVALID_WEIGHTS, problem, where="model.head", fix="leave it out")
+    backbone = build_library_backbone(spec, None if is_ours else weights)
+    return PretrainedNetwork(backbone, spec, outputs), is_ours
+
+
+class PretrainedNetwork(GroupedNetwork):
+    """Resize and normalise images from 0 to 1, embed them with a backbone, and apply a head.
+
+    The embedding is the backbone's own, and with `embedding: all` also the mean over the image at
+    several depths (Head2Toe, Evci et al. 2022), each scaled to a root mean square of 1. That of a
+    volume is the mean and the maximum over its slices: a nodule shows in few of them.
+
+    Its layer groups are the stem, each block, and the head.
+
+    Attributes:
+        image_size: side of the images that the backbone gets, pixels
+        levels: the depths that the head sees
+    """
+
+    def __init__(self, backbone: Backbone, spec: PretrainedSpec, outputs: int) -> None:
+        super().__init__()
+        assert spec.mean is not None
+        assert spec.std is not None
+        assert spec.size is not None
+        layers = (part for part in backbone.module.modules() if isinstance(part, CONVOLUTIONS))
+        channels = next((layer.in_channels for layer in layers), 3)
+        self.normalise = Normalise(spec.mean * (channels // len(spec.mean) or 1), spec.std)
+        self.backbone, self._embed = backbone.module.eval(), backbone.embed
+        self.image_size = spec.size
+        self.levels: list[Level] = []
+        self._has_own_embedding = True
+        groups, width = self._inspect(multilevel=spec.embedding == "all")
+        self.head = nn.Linear(width * (2 if spec.volume_slices else 1), outputs)
+        # A generator of its own: libraries draw different numbers of values for their layers.
+        generator = torch.Generator().manual_seed(torch.initial_seed())
+        nn.init.normal_(self.head.weight, std=HEAD_STD, generator=generator)
+        nn.init.zeros_(self.head.bias)
+        self.groups = (*(tuple(f"backbone.{path}" for path in g) for g in groups), ("head",))
+
+    def nearest_cut(self, depth: int) -> int:
+        return depth if depth == len(self.groups) - 1 else 0
+
+    def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
+        if start == 0 < stop:
+            values = (
+                self._embed_volumes(values) if values.dim() == 5 else self._embed_slices(values)
+            )
+        return self.head(values) if stop == len(self.groups) else values
+
+    def _embed_volumes(self, volumes: Tensor) -> Tensor:
+        slices = self._embed_slices(volumes.transpose(1, 2).flatten(0, 1))
+        slices = slices.view(-1, volumes.shape[2], slices.shape[1])
+        return torch.cat((slices.mean(1), slices.amax(1)), 1)
+
+    def _embed_slices(self, images: Tensor) -> Tensor:
+        own, parts = self._run_backbone(images, self.levels, _summarize_level)
+        return torch.cat([*parts, summarize_features(own)] if self._has_own_embedding else parts, 1)
+
+    def _run_backbone(
+        self, images: Tensor, levels: Sequence[Level], reduce: Callable[[Tensor], Tensor]
+    ) -> tuple[Tensor, list[Tensor]]:
+        """Return the backbone's own embedding of images, and the reduced features of each level."""
+        if images.shape[-1] != self.image_size:
+            shrinks = bool(images.shape[-1] > self.image_size)
+            images = interpolate(images, self.image_size, mode="bilinear", antialias=shrinks)
+        found: dict[Level, Tensor] = {}
+
+        def record(level: Level, _: nn.Module, *values: object) -> None:
+            # The hook of an input gets arguments and keywords, that of an output the output too.
+            found[level] = reduce(next(iter(iterate_tensors(values if level[1] else values[-1]))))
+
+        with ExitStack() as hooks:
+            for level in levels:
+                block, hook = self.backbone.get_submodule(level[0]), partial(record, level)
+                add = block.register_forward_pre_hook if level[1] else block.register_forward_hook
+                hooks.enter_context(add(hook, with_kwargs=True))
+            own = self._embed(self.backbone, self.normalise(images))
+        return own, [found[level] for level in levels]
+
+    @torch.no_grad()
+    def _inspect(self, *, multilevel: bool) -> tuple[list[list[str]], int]:
+        """Choose the levels; return the paths in each layer group, and the embedding's width."""
+        size = (1, 1, self.image_size, self.image_size)
+        noise = torch.rand(size, generator=torch.Generator().manual_seed(0))
+        owns: list[Tensor] = []
+        used = list_used_modules(self.backbone, lambda: owns.append(self._embed_slices(noise)))
+        blocks, (own,) = find_blocks(self.backbone, used), owns
+        if not (multilevel and blocks):
+            return group_modules(blocks, used), own.shape[1]
+        stem, ends = (blocks[0], True), [(block, False) for block in blocks]
+        _, (first, *outputs) = self._run_backbone(noise, [stem, *ends], torch.clone)
+        chosen = {ends[k]: outputs[k] for k in choose_levels([part.shape for part in outputs])}
+        if is_channels_first(first.shape) and first.shape[1] > len(self.normalise.mean):
+            chosen = {stem: first} | chosen
+        self.levels, summaries = [*chosen], [*map(_summarize_level, chosen.values())]
+        # The own embedding of a ResNet is the mean of its last level once more.
+        self._has_own_embedding = not any(
+            part.shape == own.shape and torch.allclose(part, own, atol=1e-3) for part in summaries
+        )
+        width = sum(part.shape[1] for part in summaries) + self._has_own_embedding * own.shape[1]
+        return group_modules(blocks, used), width
+
+
+def _summarize_level(features: Tensor) -> Tensor:
+    """Return the mean over the pixels or tokens of features, scaled to a root mean square of 1."""
+    if is_channels_first(features.shape):
+        return summarize_features(features)
+    # A few tokens of a transformer are far longer than all others, and would decide the mean.
+    tokens = layer_norm(features.float(), features.shape[-1:]).flatten(1, -2)
+    return summarize_features(tokens.mean(1))

@@ -1,0 +1,103 @@
+"""Fit the data of a scenario to its pretrained model, pin the weights, and describe both."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from p2pftl.data.cohort import SiteSource
+from p2pftl.learning.config import CustomModelSpec, PretrainedSpec, find_feature_folder
+from p2pftl.learning.networks.pretrained.hub import pin_model
+from p2pftl.learning.transfer import PartialTransfer
+from p2pftl.params import ParameterLayout
+from p2pftl.scenario.schema import Scenario
+from p2pftl.tasks.interfaces import Conflict
+
+EXAMPLE_MODEL = "timm/resnet18.a1_in1k"
+MAX_DATA_SIZE = 1024  # pixels; the limit of the data sources
+
+
+def fit_data_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
+    """Return the scenario with the keys of `data` that follow from its model.
+
+    Args:
+        given: the section `data` as it was written; its keys stay
+    """
+    model = scenario.model
+    # The size of a volume or a phantom is its field of view, or one of a few.
+    has_free_size = isinstance(scenario.data.source, SiteSource) and not model.volume_slices
+    if isinstance(model, PretrainedSpec) and "size" not in given and has_free_size:
+        scenario = replace(scenario, model=replace(model, sets_data_size=True))
+    if model.windows and "window" not in given and _reads_hounsfield_units(scenario):
+        scenario = _change_source(scenario, window=model.covering_window)
+    return scenario
+
+
+def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
+    """Yield what keeps the network from getting the CT windows of `model.windows`."""
+    model = scenario.model
+    if not model.windows:
+        return
+    if not _reads_hounsfield_units(scenario):
+        problem = "windows need CT numbers, and these data are grey values"
+        yield ("model", "windows"), problem, "leave them out, or use DICOM or NIfTI"
+    elif tuple(vars(scenario.data.source)["window"]) != model.covering_window:
+        problem = "model.windows decides which CT numbers the network sees"
+        yield ("data", "window"), problem, "leave data.window out"
+
+
+def pin_scenario(scenario: Scenario, *, use_hub: bool = True) -> Scenario:
+    """Return the scenario with its model's files at hand and pinned; see `pin_model`."""
+    model = pin_model(scenario.model, use_hub=use_hub)
+    scenario = replace(scenario, model=model)
+    if isinstance(model, PretrainedSpec) and model.sets_data_size:
+        return _change_source(scenario, size=min(model.size or 0, MAX_DATA_SIZE))
+    return scenario
+
+
+def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> dict[str, Any]:
+    """Return the facts `weights`, where the initial weights come from, and any `notes` on them."""
+    model, weights = scenario.model, scenario.weights and Path(scenario.weights).name
+    if isinstance(model, CustomModelSpec) and scenario.source is None:
+        weights = weights or "as the network is built"
+    if isinstance(model, PretrainedSpec) and model.revision:
+        weights = weights or f"of revision {model.revision[:7]}"
+    notes = list(_list_notes(scenario, layout))
+    return {"weights": weights, **({"notes": notes} if notes else {})}
+
+
+def describe_feature_folder(scenario: Scenario, layout: ParameterLayout) -> str:
+    """Return where features of the images will be kept, "" if none will."""
+    folder = find_feature_folder(scenario.model, scenario.feature_cache)
+    plan = scenario.transfer.plan(0, layout)
+    trains_head = set(plan.phases[0].trained) <= {*layout.names_in_groups(layout.depth - 1)}
+    if folder is None or not trains_head:
+        return ""
+    return f"features of the images are computed once, and kept in {folder} (patient data)"
+
+
+def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
+    model, size = scenario.model, scenario.data.source.size
+    is_random = not (model.is_pretrained or scenario.weights or scenario.source)
+    if is_random and not isinstance(model, CustomModelSpec):
+        if isinstance(model, PretrainedSpec):
+            yield f"{model.backbone} starts from random weights; model.weights: DEFAULT is ImageNet"
+        elif isinstance(scenario.transfer, PartialTransfer) and layout.frozen:
+            yield f"the frozen layers are random; for pretrained ones use model: {EXAMPLE_MODEL}"
+    if isinstance(model, PretrainedSpec) and model.size and model.size > size:
+        yield (
+            f"images are enlarged from data.size {size} to the model's {model.size} pixels;"
+            f" model.size: {size} is faster"
+        )
+
+
+def _reads_hounsfield_units(scenario: Scenario) -> bool:
+    """Return whether the data source keeps CT numbers; one of pictures has no window by default."""
+    return getattr(type(scenario.data.source), "window", None) is not None
+
+
+def _change_source(scenario: Scenario, **changes: Any) -> Scenario:
+    source = replace(scenario.data.source, **changes)  # type: ignore[type-var]
+    return replace(scenario, data=replace(scenario.data, source=source))
