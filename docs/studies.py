@@ -20,9 +20,9 @@ from types import SimpleNamespace
 
 from pictures import photograph
 
-from p2pftl.compare.analysis.run_results import RunResult, collect_run_result
-from p2pftl.compare.output import charts
-from p2pftl.compare.output.chart_data import CURVE_AXES
+from p2pftl.comparison.analysis.run_results import RunResult, collect_run_result
+from p2pftl.comparison.output import charts
+from p2pftl.comparison.output.chart_data import CURVE_AXES
 from p2pftl.results import record
 
 WIDTH, PANEL, CURVES_HEIGHT = 1200, 380, 380  # pixels

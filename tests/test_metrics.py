@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from p2pftl import events
-from p2pftl.compare.analysis.run_results import collect_run_result
-from p2pftl.compare.analysis.table import ComparisonResults
-from p2pftl.compare.output.html_report import ComparisonInfo, render_comparison_page
-from p2pftl.compare.run_matrix import Variant
+from p2pftl.comparison.analysis.run_results import collect_run_result
+from p2pftl.comparison.analysis.table import ComparisonResults
+from p2pftl.comparison.output.html_report import ComparisonInfo, render_comparison_page
+from p2pftl.comparison.run_matrix import Variant
 from p2pftl.errors import ScenarioError
 from p2pftl.events import Event
 from p2pftl.learning.calibration import CalibrationError

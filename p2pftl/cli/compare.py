@@ -173,7 +173,7 @@ def compare(
 
     After an interrupt, the same command continues.
     """
-    from p2pftl.compare.compare import ComparisonOptions, run_comparison
+    from p2pftl.comparison.compare import ComparisonOptions, run_comparison
 
     return run_comparison(
         ComparisonOptions(
@@ -225,7 +225,7 @@ def sweep(
 
     After an interrupt, the same command continues.
     """
-    from p2pftl.compare.compare import ComparisonOptions, run_comparison
+    from p2pftl.comparison.compare import ComparisonOptions, run_comparison
 
     return run_comparison(
         ComparisonOptions(

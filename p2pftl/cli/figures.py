@@ -102,8 +102,8 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
         has_plan = (run / EVENTS_FILE).exists()
         records = load_scanner_records(folder, names, run if has_plan else None, time.time())
         return list_watch_figures(records)
-    from p2pftl.compare.compare import COMPARISON_FILE
-    from p2pftl.compare.output.figures import list_comparison_figures
+    from p2pftl.comparison.compare import COMPARISON_FILE
+    from p2pftl.comparison.output.figures import list_comparison_figures
 
     is_comparison = (folder / COMPARISON_FILE).exists()
     return list_comparison_figures(folder) if is_comparison else list_figures(folder)

@@ -12,7 +12,7 @@ from types import ModuleType
 
 import pytest
 
-from p2pftl.compare.run_matrix import load_variants
+from p2pftl.comparison.run_matrix import load_variants
 from p2pftl.scenario.load import load_scenario
 
 ROOT = Path(__file__).parents[2]

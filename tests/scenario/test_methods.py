@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 
 import p2pftl
 from p2pftl.cli.main import app
-from p2pftl.compare.methods import load_methods
-from p2pftl.compare.run_matrix import expand_grid, load_variants
+from p2pftl.comparison.methods import load_methods
+from p2pftl.comparison.run_matrix import expand_grid, load_variants
 from p2pftl.errors import P2pftlError
 from p2pftl.registry import get_policy_name
 from p2pftl.scenario.load import load_scenario

@@ -143,7 +143,7 @@ def test_no_kind_of_drawing_was_added_without_a_figure():
         )
     }
     assert counts == {
-        "compare/output/charts.py": 3,  # curves, means, and the keys of the legend
+        "comparison/output/charts.py": 3,  # curves, means, and the keys of the legend
         "report/charts/svg.py": 5,  # curves, twins, traffic, matrices, labels
         "report/charts/control_charts.py": 2,  # control charts, lives of scanners
         "report/html.py": 1,  # make_svg itself

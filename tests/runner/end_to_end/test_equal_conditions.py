@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.compare.analysis.run_results import collect_run_result
+from p2pftl.comparison.analysis.run_results import collect_run_result
 from p2pftl.data.cohort import Shard
 from tests.runs import Ran, here, write_scenario
 

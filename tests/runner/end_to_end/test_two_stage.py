@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from p2pftl.compare.run_matrix import expand_grid, load_variants
+from p2pftl.comparison.run_matrix import expand_grid, load_variants
 from p2pftl.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model

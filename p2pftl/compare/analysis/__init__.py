@@ -1,4 +1,0 @@
-"""Statistics of a comparison: intervals, paired tests, bootstrap and result tables.
-
-May import the run matrix and the packages below `compare`, but not `compare.output`.
-"""

@@ -1,0 +1,165 @@
+"""Show the progress of a comparison: a live table on a terminal, else one line per run."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from types import TracebackType
+
+from rich.console import Console
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from p2pftl.comparison.process_pool import FinishedProcess
+from p2pftl.comparison.run_matrix import Cell
+from p2pftl.comparison.tuning import average_validation_scores
+from p2pftl.metrics import MetricSet
+from p2pftl.report.terminal.console import TerminalConsole
+from p2pftl.results.formatting import format_count, format_metric, format_wall_time
+from p2pftl.runner.signals import block_signals
+
+MAX_SEED_COLUMNS = 12
+
+
+class ComparisonProgress:
+    """Progress display of a comparison.
+
+    Args:
+        cells: all runs; those of source tasks come first
+        jobs: number of runs at a time, for the estimate of the time left
+        split: data whose results are shown, "test" or "validation"
+        console: console to print to; the terminal if not given
+        now: clock in seconds
+    """
+
+    def __init__(
+        self,
+        cells: Sequence[Cell],
+        jobs: int,
+        *,
+        quiet: bool,
+        split: str = "test",
+        console: Console | None = None,
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.cells = cells
+        self.jobs = jobs
+        self.quiet = quiet
+        self.split = split
+        self._now = now
+        self.console = console or TerminalConsole()
+        # the last cell, since source tasks may have another metric
+        self.headline_metric = cells[-1].scenario.measured.leading if cells else MetricSet().leading
+        self.cell_states: dict[tuple[str, int], tuple[str, str]] = {}
+        self.running: dict[tuple[str, int], float] = {}
+        self.durations: list[float] = []
+        self._start = now()
+        self._live: Live | None = None
+        is_utf8 = (self.console.encoding or "").lower().startswith("utf")
+        if self.console.is_terminal and is_utf8 and not quiet:
+            self._live = Live(
+                console=self.console,
+                get_renderable=self._render_table,
+                refresh_per_second=4,
+                transient=True,
+            )
+
+    def mark_finished_before(self, cell: Cell) -> None:
+        """Mark a run that an earlier call of the command has finished."""
+        self._set_cell_state(cell, "kept", self._format_result(cell))
+
+    def __call__(self, running: Sequence[Cell], ended: FinishedProcess | None) -> None:
+        """Update the running cells, and the result of a process that has ended."""
+        now = self._now()
+        self.running = {
+            _get_cell_key(cell): self.running.get(_get_cell_key(cell), now) for cell in running
+        }
+        if ended is None:
+            return
+        state = {0: "done", 3: "degraded"}.get(ended.exit_code, "failed")
+        self.durations.append(ended.seconds)
+        self._set_cell_state(ended.cell, state, self._format_result(ended.cell))
+        name = f"{ended.cell.variant} seed {ended.cell.seed}"
+        if self._live is None and not self.quiet:
+            result = ended.reason
+            if state != "failed":
+                metric = f"{self.split} {ended.cell.scenario.measured.leading.title}"
+                result = f"{metric} {self._format_result(ended.cell)}"
+            self._print_line(
+                f"[{len(self.cell_states)}/{len(self.cells)}] {name}: {state}, {result},"
+                f" {format_wall_time(ended.seconds)}"
+            )
+        elif self._live is not None and state == "failed":
+            self._print_line(f"{name} failed: {ended.reason}")
+
+    def __enter__(self) -> ComparisonProgress:
+        kept = sum(state == "kept" for state, _ in self.cell_states.values())
+        if not self.quiet:
+            finished = f", {kept} of them done before" if kept else ""
+            runs = format_count(len(self.cells), "run")
+            self._print_line(f"{runs}{finished}, {self.jobs} at a time")
+        if self._live is not None:
+            with block_signals():
+                self._live.start()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        if self._live is not None:
+            self._live.stop()
+
+    def _set_cell_state(self, cell: Cell, state: str, text: str) -> None:
+        self.cell_states[_get_cell_key(cell)] = state, text
+
+    def _print_line(self, text: str) -> None:
+        self.console.print(text, soft_wrap=True)
+
+    def _format_result(self, cell: Cell) -> str:
+        run_summary = cell.summary
+        if run_summary is None:
+            return format_metric(None)
+        if self.split == "validation":
+            return format_metric(average_validation_scores(run_summary, run_summary["metric"]))
+        return format_metric(run_summary["mean"].get(run_summary["metric"]))
+
+    def _render_table(self) -> Table:
+        seeds = sorted({cell.seed for cell in self.cells})
+        left = len(self.cells) - len(self.cell_states)
+        time_left = ""
+        if self.durations and left:
+            mean = sum(self.durations) / len(self.durations)
+            time_left = f", about {format_wall_time(mean * left / self.jobs)} left"
+        caption = (
+            f"{len(self.cell_states)} of {format_count(len(self.cells), 'run')},"
+            f" {format_wall_time(self._now() - self._start)}{time_left}; Ctrl-C stops, the same"
+            " command continues"
+        )
+        table = Table(caption=caption, caption_justify="left", box=None, pad_edge=False)
+        table.add_column(f"{self.split} {self.headline_metric.title}", no_wrap=True)
+        for seed in seeds[:MAX_SEED_COLUMNS]:
+            table.add_column(f"seed {seed}", justify="right", no_wrap=True)
+        for variant in dict.fromkeys(cell.variant for cell in self.cells):
+            table.add_row(
+                variant, *(self._render_cell((variant, seed)) for seed in seeds[:MAX_SEED_COLUMNS])
+            )
+        return table
+
+    def _render_cell(self, key: tuple[str, int]) -> Text:
+        if key in self.running:
+            return Text(f"● {format_wall_time(self._now() - self.running[key])}", "cyan")
+        state, text = self.cell_states.get(key, ("", "·"))
+        return {
+            "done": Text(text, "green"),
+            "kept": Text(text),
+            "degraded": Text(f"▲ {text}", "yellow"),
+            "failed": Text("✖", "bold red"),
+        }.get(state, Text(text, "dim"))
+
+
+def _get_cell_key(cell: Cell) -> tuple[str, int]:
+    return cell.variant, cell.seed

@@ -1,0 +1,88 @@
+"""A sweep over several axes is shown as a grid: every point once, in its row and column, and a few
+curves in each drawing.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import product
+from pathlib import Path
+
+from p2pftl.comparison.analysis.run_results import Evaluation, RunResult
+from p2pftl.comparison.analysis.table import ComparisonResults
+from p2pftl.comparison.output.grids import MAX_CURVES, render_grid_section
+from p2pftl.comparison.run_matrix import Variant, expand_grid
+from p2pftl.learning.config import CLASSIFICATION_METRICS
+from tests.comparison.test_run_matrix import TINY
+
+AXES = [
+    "data.split=iid,{use: dirichlet, alpha: 0.5}",
+    "rounds,training.epochs=[4,1],[2,2]",
+    "topology.twins=3,4,5,6",
+]
+
+
+def course(row: Variant, seed: int, value: float) -> RunResult:
+    line = tuple(Evaluation(number, float(number), 1000 * number, value) for number in (1, 2, 3))
+    return RunResult(
+        row.name,
+        seed,
+        {"accuracy": value},
+        {"accuracy": line},
+        ("a", "b"),
+        None,
+        True,
+        "done",
+        8,
+        CLASSIFICATION_METRICS,
+    )
+
+
+def swept(folder: Path, axes: list[str]) -> tuple[list[Variant], ComparisonResults]:
+    file = folder / "tiny.yaml"
+    file.write_text(TINY, encoding="utf-8")
+    rows = expand_grid(file, (), axes)
+    courses = [
+        course(row, seed, 0.5 + at / 100 + seed / 1000)
+        for at, row in enumerate(rows)
+        for seed in (1, 3)
+    ]
+    return rows, ComparisonResults(rows, courses, rows[0].name)
+
+
+def test_every_point_stands_in_its_row_and_column(tmp_path: Path) -> None:
+    rows, results = swept(tmp_path, AXES)
+    page = render_grid_section(results, "accuracy", "accuracy")
+    table = page[page.index("<tbody>") : page.index("</tbody>")]
+    cells = [
+        [re.sub("<[^>]*>", "", cell) for cell in re.findall("<td.*?</td>", line)]
+        for line in re.findall("<tr>.*?</tr>", table)
+    ]
+    assert [line[:2] for line in cells] == [
+        list(pair) for pair in product(["iid", "dirichlet, alpha 0.5"], ["4 and 1", "2 and 2"])
+    ]
+    shown = [cell.split()[0] for line in cells for cell in line[2:]]
+    assert shown == [f"{0.5 + at / 100 + 0.002:.3f}" for at in range(len(rows))]
+
+
+def test_each_value_of_the_first_axis_has_a_drawing_of_its_own(tmp_path: Path) -> None:
+    rows, results = swept(tmp_path, AXES)
+    assert len(rows) > MAX_CURVES
+    page = render_grid_section(results, "accuracy", "accuracy")
+    assert page.count("<figure") == 1 + 2  # one over the number of twins
+    # once in the key, once in each drawing
+    assert page.count("rounds and training.epochs 4 and 1, topology.twins 3") >= 3
+
+
+def test_results_are_drawn_over_the_size_of_a_fault(tmp_path: Path) -> None:
+    _, results = swept(tmp_path, ["transfer=full,head", "links.loss=0,0.1,0.3"])
+    page = render_grid_section(results, "accuracy", "accuracy")
+    assert "Test accuracy by links.loss" in page
+    assert page.count("transfer full") >= 2
+    _, results = swept(tmp_path, ["links.loss=0,0.1,0.3"])
+    assert "by links.loss" in render_grid_section(results, "accuracy", "accuracy")
+
+
+def test_one_axis_is_no_grid(tmp_path: Path) -> None:
+    _, results = swept(tmp_path, AXES[:1])
+    assert render_grid_section(results, "accuracy", "accuracy") == ""
