@@ -121,7 +121,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     monkeypatch.setattr(
         "p2pftl.runner.run.run_scenario", lambda s, out, **_: calls.append((s, out)) or 0
     )
-    monkeypatch.setattr("p2pftl.api.open", lambda folder: None)
+    monkeypatch.setattr("p2pftl.api.running.open", lambda folder: None)
     return calls
 
 

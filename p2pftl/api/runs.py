@@ -1,0 +1,146 @@
+"""Open a run, and get its curves, models and figures."""
+
+from __future__ import annotations
+
+import html
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pftl import codes, events
+from p2pftl.api.models import Model, PathOrText, load_model
+from p2pftl.api.tables import make_table
+from p2pftl.errors import CheckpointError, UsageError
+from p2pftl.inference import trained_model
+from p2pftl.report.figures import Figure, list_figures
+from p2pftl.report.html import escape_text, make_html_table
+from p2pftl.report.narrative import describe_cloud_result, describe_outcome
+from p2pftl.results import record
+from p2pftl.results.formatting import format_count
+from p2pftl.results.summary import SUMMARY_FILE, read_metrics
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
+
+def open(path: PathOrText) -> Run:
+    """Open the folder of a run.
+
+    Raises:
+        CheckpointError: E501 if it has no summary, E502 if that is damaged or of another program
+    """
+    folder = Path(path).expanduser().absolute()
+    try:
+        content = (folder / SUMMARY_FILE).read_bytes()
+    except (OSError, ValueError):
+        fix = "give the folder of a run that has ended or was interrupted"
+        raise CheckpointError(
+            codes.RUN_NOT_FOUND, f"no {SUMMARY_FILE} here", where=str(path), fix=fix
+        ) from None
+    try:
+        opened = Run(folder, json.loads(content))
+        opened._repr_html_()  # reads all that the methods rely on, so that none fails later
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        problem = f"its {SUMMARY_FILE} is damaged, or not that of a run of p2pftl"
+        fix = "give the folder of a run; p2pftl run --resume FOLDER writes its summary again"
+        raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix=fix) from None
+    return opened
+
+
+@dataclass(frozen=True, repr=False)
+class Run:
+    """A run that has ended, or was interrupted.
+
+    Attributes:
+        path: its folder
+        summary: content of summary.json
+    """
+
+    path: Path
+    summary: Mapping[str, Any]
+
+    @property
+    def twins(self) -> list[str]:
+        """Names of the twins."""
+        return list(self.summary["twins"])
+
+    @cached_property
+    def curves(self) -> DataFrame:
+        """Every score: round (from 1), virtual_time (s), twin, split, metric, value.
+
+        `split` is train (the loss of local training), validation or test.
+        """
+        rows = []
+        for _, event in record.read_events(self.path / record.EVENTS_FILE):
+            if isinstance(event, events.TrainingFinished):
+                rows.append((event.round + 1, event.t, event.twin, "train", "loss", event.loss))
+            elif isinstance(event, events.Scored):
+                rows += [
+                    (event.round + 1, event.t, event.twin, event.split, metric, float(value))
+                    for metric, value in event.metrics.items()
+                    if isinstance(value, int | float)
+                ]
+        columns = ["round", "virtual_time", "twin", "split", "metric", "value"]
+        return make_table(rows, columns)
+
+    @cached_property
+    def figures(self) -> Mapping[str, Figure]:
+        """The charts of the report by name, such as "accuracy"; `save` writes one to a file."""
+        return list_figures(self.path)
+
+    def twin(self, name: str, *, best: bool = False, trust: bool = False) -> Model:
+        """Return the last model of a twin, or the one that was best on its validation images.
+
+        For `trust` see `load_model`.
+
+        Raises:
+            CheckpointError: E501 if there is none
+        """
+        return load_model(trained_model.find_model_file(self.path, str(name), best), trust=trust)
+
+    def compare(self, other: Run | PathOrText) -> DataFrame:
+        """Return the mean test scores of both runs by metric, and this one's minus the other's.
+
+        `other` may be its folder.
+        One run of each decides nothing: `p2pftl compare` runs several seeds and tests them.
+
+        Raises:
+            UsageError: E613 if they have no metric in common
+        """
+        other = other if isinstance(other, Run) else open(other)
+        ours, theirs = self.summary["mean"], other.summary["mean"]
+        keys = [key for key in ours if None not in (ours[key], theirs.get(key))]
+        if not keys:
+            raise UsageError(
+                codes.INVALID_OPTIONS, "the runs have no metric in common", fix="compare like tasks"
+            )
+        names = [self.path.name, other.path.name]
+        names = [str(self.path), str(other.path)] if names[0] == names[1] else names
+        rows = [(key, ours[key], theirs[key], ours[key] - theirs[key]) for key in keys]
+        return make_table(rows, ["metric", *names, "difference"]).set_index("metric")
+
+    def __repr__(self) -> str:
+        return (
+            f"<Run {self.path}: {self.summary['status']}, {format_count(len(self.twins), 'twin')}>"
+        )
+
+    def _repr_html_(self) -> str:
+        """Return the outcome in words and the twins' test scores, for a notebook."""
+        document, metrics = dict(self.summary), list(read_metrics(dict(self.summary)))[:4]
+        scores = {name: twin["test"] for name, twin in document["twins"].items()}
+        rows = [
+            [escape_text(name), *(_format_score(test.get(metric.key)) for metric in metrics)]
+            for name, test in (*scores.items(), ("mean", document["mean"]))
+        ]
+        table = make_html_table(["twin", *(metric.title for metric in metrics)], rows)
+        kind = ", synthetic data" * document["synthetic"]
+        title = html.escape(f"{document['name']} ({document['status']}{kind})")
+        text = f"{describe_outcome(document)} {describe_cloud_result(document, ())}".rstrip()
+        return f"<p><b>{title}</b> {escape_text(text)}</p>{table}"
+
+
+def _format_score(value: float | None) -> str:
+    return "" if value is None else f"{value:.3f}"
