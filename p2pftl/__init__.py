@@ -11,3 +11,8 @@ def __getattr__(name: str) -> object:
     if name in (*__all__, "open"):
         return getattr(import_module("p2pftl.api"), name)
     raise AttributeError(f"module 'p2pftl' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    """List the public names for completion, without importing them."""
+    return [*__all__, "open", "__version__"]

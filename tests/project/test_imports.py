@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pftl import api
 from tests.project.check_source import MAX_FILES_PER_FOLDER, find_faults
 
 CORE = ("protocol.twin", "protocol.cloud", "simulation.local", "simulation.conductor")
@@ -42,3 +43,9 @@ def test_a_crowded_folder_and_an_undescribed_package_are_found(tmp_path: Path) -
     for name in ("__init__", *range(MAX_FILES_PER_FOLDER)):
         (tmp_path / "part" / f"{name}.py").touch()
     assert len(list(find_faults(tmp_path))) == 2
+
+
+def test_completion_lists_the_public_names_without_importing_them() -> None:
+    program = "import sys, p2pftl; print(*dir(p2pftl), *{'torch', 'p2pftl.api'} & set(sys.modules))"
+    listed = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert set(listed) == {*api.__all__, "__version__"}
