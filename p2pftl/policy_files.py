@@ -34,7 +34,7 @@ REFERENCE_PATTERN = r"([\w-]+)(?:\.py)?:([A-Za-z_]\w*)(?:@sha256:([0-9a-f]{64}))
 """FILE:CLASS, or FILE:CLASS@sha256:HASH to require a certain content of the file."""
 MAX_ERROR_LENGTH = 200  # characters of an exception's text that are shown
 _import_lock = threading.RLock()
-_provided_file: ContextVar[PolicyFile | None] = ContextVar("provided_file", default=None)
+_provided_files: ContextVar[tuple[PolicyFile, ...]] = ContextVar("provided_files", default=())
 
 
 @dataclass(frozen=True)
@@ -246,16 +246,17 @@ def load_policy_class(reference: str, folder: Path, protocol: type) -> type:
 @contextmanager
 def provide_policy_file(file: PolicyFile) -> Iterator[None]:
     """Let scenarios find a file that is in memory only, within the `with` block."""
-    token = _provided_file.set(file)
+    token = _provided_files.set((file, *_provided_files.get()))
     try:
         yield
     finally:
-        _provided_file.reset(token)
+        _provided_files.reset(token)
 
 
 def _read_policy_file(stem: str, folder: Path) -> PolicyFile:
-    if (provided := _provided_file.get()) and provided.stem == stem:
-        return provided
+    for provided in _provided_files.get():
+        if provided.stem == stem:
+            return provided
     folders = [folder, folder / CODE_FOLDER]
     paths = [path for place in folders if (path := place / f"{stem}.py").is_file()]
     if not paths:

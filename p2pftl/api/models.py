@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pftl import codes
+from p2pftl.api.images import UNIT_RANGE, convert_batch
 from p2pftl.api.tables import make_table
 from p2pftl.errors import UsageError, suggest_name
 from p2pftl.inference import trained_model
@@ -18,22 +19,32 @@ if TYPE_CHECKING:
     from pandas import DataFrame
     from torch import nn
 
+    from p2pftl.inference.prediction import Predictions
+
 PathOrText = str | PathLike[str]
 
 
-def load_model(path: PathOrText, *, trust: bool = False) -> Model:
+def load_model(path: PathOrText, *, model: Any = None, trust: bool = False) -> Model:
     """Load a model file, such as RUN/models/ct-01.safetensors, wherever it was copied to.
 
     It must give the answers that its run recorded for a few drawn images; see `Model.check`.
 
     Args:
         path: the file
+        model: its network as a module, class or function, if the file cannot rebuild it; a module
+            is not changed, and its weights do not matter
         trust: let it build its network with any installed package, not only torchvision and MONAI
 
     Raises:
-        P2pftlError: E501, E502 or E505 for a bad file, E139 if code of its own is not beside it
+        P2pftlError: E501, E502 or E505 for a bad file, E139 if code of its own is not beside it,
+            or `model` is needed
     """
-    return Model(trained_model.load_model(Path(path).expanduser(), trust))
+    network = None
+    if model is not None:
+        from p2pftl.api.networks import register_network
+
+        network = register_network(model)
+    return Model(trained_model.load_model(Path(path).expanduser(), trust, network))
 
 
 @dataclass(frozen=True, repr=False)
@@ -55,39 +66,62 @@ class Model:
     def model(self) -> nn.Module:
         """Return the network in evaluation mode; it takes grey images [B, 1, H, W] from 0 to 1.
 
+        One that was trained on datasets takes their values and channels instead.
         docs/models.md says what it returns for each task.
         """
-        return self._trained.network
+        if not (value_range := self.card["input"].get("dataset_range")):
+            return self._trained.network
+        from p2pftl.api.networks import DatasetInput
 
-    def predict(
-        self, *paths: PathOrText | Iterable[PathOrText], masks: PathOrText = "masks"
-    ) -> DataFrame:
+        return DatasetInput(self._trained.network, value_range).eval()
+
+    def predict(self, *inputs: Any, masks: PathOrText = "masks") -> DataFrame:
         """Return the answer for every image or volume, prepared as in training; notes are printed.
 
         Args:
-            paths: files, folders or zip files, or lists of them
+            inputs: files, folders or zip files, or lists of them. Or images as tensors, arrays or
+                PIL images: one ([H, W], [1, H, W], [3, H, W]), a batch [N, C, H, W], or a list.
+                They have the size of the training images, and the values of the datasets that it
+                was trained on; after training on files, uint8 or floats from 0 to 1.
             masks: folder for the masks of a segmentation; it must not exist
 
         Raises:
-            P2pftlError: E301 if nothing can be read, E601 if `masks` exists, E510 if it cannot be
-                written, E620
+            P2pftlError: E301 if nothing can be read, E331 for images of another shape or range,
+                E601 if `masks` exists, E510 if it cannot be written, E620
         """
+        items = [item for part in inputs for item in ([part] if _is_one_input(part) else part)]
+        if all(isinstance(item, str | PathLike) for item in items):
+            files = [Path(item).expanduser() for item in items]
+            predictions = self._predict_files(files, Path(masks).expanduser())
+        else:
+            predictions = self._predict_images(items[0] if len(items) == 1 else items)
+        for note in predictions.notes:
+            print_text(f"note {note}")
+        return make_table(predictions.rows, None)
+
+    def _predict_images(self, images: Any) -> Predictions:
+        from p2pftl.inference.prediction import predict_pixels
+
+        form = self.card["input"]
+        if form["slices"] or not form["size"] or "masks" in self._trained.task.data_kinds:
+            problem = "a model for volumes needs their spacing, which a tensor lacks"
+            raise UsageError(codes.CANNOT_USE_MODEL, problem, fix="pass NIfTI or DICOM files")
+        pixels, notes = convert_batch(images, form["size"], form.get("dataset_range") or UNIT_RANGE)
+        predictions = predict_pixels(self._trained, pixels)
+        predictions.notes += notes
+        return predictions
+
+    def _predict_files(self, files: list[Path], masks: Path) -> Predictions:
         from p2pftl.inference.prediction import predict_files
 
-        masks = Path(masks).expanduser()
         if "masks" in self._trained.task.data_kinds and masks.exists():
             raise UsageError(
                 codes.OUTPUT_EXISTS, "exists", where=str(masks), fix="choose another folder"
             )
-        lists = ([path] if isinstance(path, str | PathLike) else path for path in paths)
-        files = [Path(path).expanduser() for part in lists for path in part]
         try:
-            predictions = predict_files(self._trained, files, masks)
+            return predict_files(self._trained, files, masks)
         except OSError as error:  # the readers have errors of their own
             raise trained_model.make_write_error(masks, error) from None
-        for note in predictions.notes:
-            print_text(f"note {note}")
-        return make_table(predictions.rows, None)
 
     def export(self, format: str = "torch", out: PathOrText | None = None) -> Path:
         """Write a file that runs without p2pftl, check it against the run's answers, return it.
@@ -114,3 +148,10 @@ class Model:
     def __repr__(self) -> str:
         outputs = ", ".join(self.card["classes"]) or "features"
         return f"<Model of {self.card['twin']}: {outputs} ({self.check})>"
+
+
+def _is_one_input(value: Any) -> bool:
+    """Return whether a value is a path, an image or a batch, and no collection of them."""
+    return (
+        isinstance(value, str) or not isinstance(value, Iterable) or getattr(value, "ndim", 0) > 1
+    )

@@ -91,15 +91,18 @@ class Run:
         """The charts of the report by name, such as "accuracy"; `save` writes one to a file."""
         return list_figures(self.path)
 
-    def twin(self, name: str, *, best: bool = False, trust: bool = False) -> Model:
+    def twin(
+        self, name: str, *, best: bool = False, model: Any = None, trust: bool = False
+    ) -> Model:
         """Return the last model of a twin, or the one that was best on its validation images.
 
-        For `trust` see `load_model`.
+        For `model` and `trust` see `load_model`.
 
         Raises:
             CheckpointError: E501 if there is none
         """
-        return load_model(trained_model.find_model_file(self.path, str(name), best), trust=trust)
+        file = trained_model.find_model_file(self.path, str(name), best)
+        return load_model(file, model=model, trust=trust)
 
     def compare(self, other: Run | PathOrText) -> DataFrame:
         """Return the mean test scores of both runs by metric, and this one's minus the other's.

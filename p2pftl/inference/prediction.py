@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pftl import codes
 from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files, stamp_file
@@ -31,7 +32,7 @@ from p2pftl.data.volumes.grid import choose_grid, find_box, resample, shift_affi
 from p2pftl.data.volumes.mask_writer import write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFiles, VolumeFinder, identify_files
-from p2pftl.errors import DataError
+from p2pftl.errors import DataError, UsageError
 from p2pftl.inference.trained_model import TrainedModel
 
 BATCH = 256  # images in memory at once
@@ -100,7 +101,7 @@ def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Pr
 
     images, result = model.card["input"], Predictions()
     size = images.get("read_size") or images["size"]
-    result.notes += model.card["caveats"]
+    result.notes += [*model.card["caveats"], *_check_dataset_range(model)]
     with torch.no_grad():
         for path in paths:
             if "masks" in model.task.data_kinds:
@@ -115,6 +116,30 @@ def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Pr
             for origins, cohort in read(path, images | {"size": size}, result.notes):
                 result.rows += _tabulate_answers(model, origins, cohort)
     return result
+
+
+def _check_dataset_range(model: TrainedModel) -> list[str]:
+    """Return a note if a model was trained on datasets; raise E620 if these were normalised."""
+    channels = model.card["input"].get("dataset_range") or ()
+    if any(channel != [0, 1] for channel in channels):
+        problem = "it was trained on datasets whose values are not from 0 to 1, as those of files"
+        fix = "in Python, apply the same transforms and pass the tensor to predict"
+        raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
+    return ["it was trained on datasets, whose transforms are not applied to files"] * bool(
+        channels
+    )
+
+
+def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.uint8]) -> Predictions:
+    """Let a model for 2-D images answer for grey images [N, size, size], numbered from 0."""
+    import torch
+
+    origins = [_Origin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
+    cohort = Cohort(pixels, np.zeros(len(pixels), np.int64), "grey")
+    with torch.no_grad():
+        return Predictions(
+            list(_tabulate_answers(model, origins, cohort)), [*model.card["caveats"]]
+        )
 
 
 def _tabulate_answers(model: TrainedModel, origins: list[_Origin], cohort: Cohort) -> Iterator[Row]:

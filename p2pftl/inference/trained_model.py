@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl import codes
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError, suggest_name
-from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.params import Vector
 from p2pftl.policy_files import CODE_FOLDER, find_policy_file
@@ -122,7 +122,9 @@ class TrainedModel:
             raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(self.path), fix=fix)
 
 
-def load_model(path: Path, trust: bool = False) -> TrainedModel:
+def load_model(
+    path: Path, trust: bool = False, network: Mapping[str, Any] | None = None
+) -> TrainedModel:
     """Read a model file of a run, and print which Python files it runs before they do.
 
     A network or task of one's own is looked for in the run's folder `code`, or beside the file; it
@@ -131,6 +133,7 @@ def load_model(path: Path, trust: bool = False) -> TrainedModel:
 
     Args:
         trust: let it call a function of any installed package, with arguments of its choice
+        network: `use` and arguments that replace those of the file's section `model`
 
     Raises:
         P2pftlError: E501 if it is no model file, E502 if it is damaged or answers otherwise than in
@@ -138,6 +141,9 @@ def load_model(path: Path, trust: bool = False) -> TrainedModel:
     """
     card, tensors = read_model_file(path)
     check_card(card, str(path))
+    if network:
+        kept = card["model"].keys() & {"layers", "mean", "std", "output", "windows"}
+        card["model"] = {**{key: card["model"][key] for key in kept}, **network}
     size, folder = card["input"]["size"] or 0, _find_code_folder(path)
     try:
         _announce_code(card, folder)
@@ -145,6 +151,7 @@ def load_model(path: Path, trust: bool = False) -> TrainedModel:
     except P2pftlError as error:
         raise type(error)(error.code, error.problem, where=str(path), fix=error.fix) from None
     is_installed = isinstance(model, CustomModelSpec) and model.file is None
+    trust = trust or model.backbone == GIVEN_NETWORK  # it calls only what the user has passed
     if is_installed and not trust and model.backbone.partition(":")[0] not in NETWORK_PACKAGES:
         problem = f"it would call {model.backbone} with arguments of its choice"
         fix = "if you trust who made it, add --trust (in Python: trust=True)"

@@ -100,6 +100,7 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
         "spacing": getattr(cohort, "spacing_mm", None) or getattr(source, "spacing", None),
         "stretch": getattr(source, "stretch", unit == "grey"),
         "deep_range": getattr(source, "deep_range", None),
+        **({"dataset_range": found} if (found := getattr(source, "dataset_range", None)) else {}),
         **plan.normalisation,
     }
 

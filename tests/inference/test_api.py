@@ -109,7 +109,7 @@ def test_a_bad_setting_is_named(pictures: Path, tmp_path: Path) -> None:
     with pytest.raises(P2pftlError, match=r"E109.* rounds"):
         train(tmp_path, describe_pictures(pictures), round=2)
     with pytest.raises(P2pftlError, match=r"E613.*classes="):
-        train(tmp_path, describe_pictures(pictures), model=Net)
+        train(tmp_path, describe_pictures(pictures), aggregator=Mean)
     with pytest.raises(P2pftlError, match="E501"):
         p2pftl.open(tmp_path)
 

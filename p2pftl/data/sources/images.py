@@ -57,7 +57,7 @@ _OTHER_FORMAT = Reason(codes.UNREADABLE_IMAGE, "left out: no image format that i
 _NO_PATIENTS = Finding(
     codes.PATIENT_IDENTITY,
     "every image is taken for a patient of its own; if several are of one, scores are optimistic:"
-    " set data.block, or name the patients in a table",
+    " set data.block, or name the patients in a table or as the third item of a dataset",
 )
 _STRETCHED = Reason(
     codes.IMAGE_CONVERTED, "stretched: not square; stretch: false keeps their shape"
@@ -91,6 +91,8 @@ class Images(SiteSource):
             told apart; for lungs in files of HU + 32768 it is [32218, 1500]
         stretch: whether images that are not square are stretched, or get a black border
         broken: refuse the folder if one file is bad, or skip bad files and count them
+        dataset_range: set by `p2pftl.run` for its copy of datasets: the values that black and white
+            have there, for each channel
     """
 
     path: str | None = None
@@ -104,6 +106,7 @@ class Images(SiteSource):
     window: Window | None = None
     stretch: bool = True
     broken: Literal["refuse", "skip"] = "refuse"
+    dataset_range: tuple[tuple[float, float], ...] | None = None
 
     def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
         """List the images and check each.

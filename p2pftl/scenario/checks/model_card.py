@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
-from annotated_types import Interval
+from annotated_types import Interval, Len
 from pydantic import BaseModel, ConfigDict, Strict, ValidationError
 
 from p2pftl import codes
@@ -31,6 +31,7 @@ class _Input(_Strict):
     mean: list[float] | None = None
     std: list[_Length] | None = None
     deep_range: Annotated[tuple[float, float], Strict(False)] | None
+    dataset_range: Annotated[list[Annotated[list[float], Len(2, 2)]], Len(1, 3)] | None = None
 
 
 class _Card(_Strict):

@@ -11,6 +11,8 @@ import difflib
 import errno
 import re
 from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path as File
 from typing import Any
@@ -158,12 +160,27 @@ def parse_yaml(text: str, name: str, *, fixed_place: str | None = None) -> Docum
         raise _explain_syntax_error(error, name, fixed_place) from None
 
 
+_provided: ContextVar[tuple[File, Document] | None] = ContextVar("provided_document", default=None)
+
+
+@contextmanager
+def provide_document(path: File, document: Document) -> Iterator[None]:
+    """Let `read_document` return this for `path`, which need not exist, within the `with` block."""
+    token = _provided.set((path, document))
+    try:
+        yield
+    finally:
+        _provided.reset(token)
+
+
 def read_document(path: File) -> Document:
     """Read a YAML file with a mapping.
 
     Raises:
         ScenarioError: E101 to E104, E117, and the errors of `parse_yaml`
     """
+    if (provided := _provided.get()) and provided[0] == path:
+        return provided[1]
     document = parse_yaml(_read_text(path), str(path))
     if document.value is None:
         raise ScenarioError(

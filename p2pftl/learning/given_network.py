@@ -1,0 +1,33 @@
+"""Networks that were passed as Python objects, and so exist in this process only.
+
+A scenario names one as `{use: GIVEN_NETWORK, name: ..., fingerprint: ...}`. The fingerprint covers
+its layers, code and initial weights, so that no run continues with another network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from torch import nn
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError
+
+BUILDERS: dict[str, Callable[[int], nn.Module]] = {}
+"""Fingerprint -> function that returns a new network for a number of classes."""
+
+
+def build(name: str, fingerprint: str, num_classes: int) -> nn.Module:
+    """Return a new network from the object that was passed as `model`.
+
+    Raises:
+        ScenarioError: E139 if it was passed in another process
+    """
+    if fingerprint not in BUILDERS:
+        raise ScenarioError(
+            codes.USER_CODE_NOT_LOADED,
+            f"the network {name} was a Python object, which no file can rebuild",
+            fix="pass it again: p2pftl.load_model(file, model=...), or to continue its run"
+            " p2pftl.run(folder, model=...)",
+        )
+    return BUILDERS[fingerprint](num_classes)
