@@ -3,7 +3,8 @@
 from importlib import import_module
 
 __version__ = "0.1.0"
-__all__ = ["Model", "Run", "load_model", "run"]  # and `open`, which must not hide Python's
+# and `open`, which must not hide Python's
+__all__ = ["Comparison", "Model", "Run", "compare", "load_model", "run"]
 
 
 def __getattr__(name: str) -> object:

@@ -33,7 +33,7 @@ from p2pftl.comparison.output import (
     per_twin_tests,
 )
 from p2pftl.comparison.output.progress_view import ComparisonProgress
-from p2pftl.comparison.process_pool import FinishedProcess, RunProcessPool
+from p2pftl.comparison.process_pool import FinishedProcess, InProcessPool, RunProcessPool
 from p2pftl.comparison.run_matrix import (
     Cell,
     Variant,
@@ -53,6 +53,7 @@ from p2pftl.comparison.tuning import (
 )
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.errors import P2pftlError, UsageError, suggest_name
+from p2pftl.learning.config import GIVEN_NETWORK
 from p2pftl.report.figures.folder import remove_figures
 from p2pftl.results import record
 from p2pftl.results.formatting import format_count, format_difference, format_metric
@@ -100,6 +101,7 @@ class ComparisonOptions:
         unit: "seeds", or "twins" to test differences over the twins as well
         variants: names of the variants to run, separated by commas; all if not given
         methods: names of methods to run instead of the variants, separated by commas
+        command: what the report says that it was made with; by default the command line
     """
 
     file: Path
@@ -119,6 +121,7 @@ class ComparisonOptions:
     unit: str = "seeds"
     variants: str | None = None
     methods: str | None = None
+    command: str = ""
 
     @property
     def kind(self) -> str:
@@ -170,7 +173,7 @@ def run_comparison(options: ComparisonOptions) -> int:
             target,
             comparison.fairness_notes,
             comparison.failed,
-            _format_command(options, out),
+            options.command or _format_command(options, out),
             options.unit,
             comparison.trials,
         )
@@ -277,7 +280,9 @@ class _Comparison:
         jobs = self.options.jobs
         if jobs is None:
             jobs = count_usable_cores() if self.options.executor == "local" else 1
-        pool = RunProcessPool(self.options.executor, min(jobs, max(1, len(missing))), self.lock)
+        pool: RunProcessPool | InProcessPool = InProcessPool()
+        if all(cell.scenario.model.backbone != GIVEN_NETWORK for cell in cells):
+            pool = RunProcessPool(self.options.executor, min(jobs, max(1, len(missing))), self.lock)
         progress = ComparisonProgress(
             [*sources, *cells], pool.jobs, quiet=self.options.quiet, split=split
         )

@@ -11,15 +11,17 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import p2pftl
 from p2pftl import codes
 from p2pftl.comparison.run_matrix import Cell
-from p2pftl.errors import UsageError
+from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.runner.signals import InterruptHandler
 from p2pftl.simulation.reaper import start_reaper
+from p2pftl.terminal_text import print_text
 
 POLL_SECONDS = 0.1  # time between two checks of the processes
 STOP_TIMEOUT = 30.0  # seconds that an interrupted run has to write its summary
@@ -136,6 +138,52 @@ class RunProcessPool:
                 fix="lower --jobs",
             ) from error
         return _RunProcess(cell, process, time.monotonic())
+
+
+class InProcessPool:
+    """Pool that executes one run after the other here, for a network that no other process has."""
+
+    jobs = 1
+
+    def run_cells(
+        self,
+        cells: Sequence[Cell],
+        interrupts: InterruptHandler,
+        on_progress: Callable[[Sequence[Cell], FinishedProcess | None], None],
+    ) -> None:
+        """Run `cells`, as `RunProcessPool.run_cells` does."""
+        for cell in cells:
+            with interrupts.allow_interrupts():
+                on_progress([cell], None)
+            started_at = time.monotonic()
+            code = _run_here(cell)
+            if code > 128:  # the run has handled the signal, and saved itself
+                interrupts.received_signals.append(code - 128)
+                raise KeyboardInterrupt
+            reason = "" if code == 0 else _describe_failure(cell.log_file, code)
+            on_progress([], FinishedProcess(cell, code, reason, time.monotonic() - started_at))
+
+
+def _run_here(cell: Cell) -> int:
+    """Run a cell with its output in its log file, and return the exit code of `p2pftl run`."""
+    from p2pftl.runner.run import run_scenario
+
+    if not (resume := cell.can_resume):
+        cell.prepare_folder()
+    with cell.log_file.open("w", encoding="utf-8") as log, redirect_stdout(log):
+        try:
+            return run_scenario(
+                cell.scenario,
+                out=cell.folder,
+                executor="local",
+                address=None,
+                quiet=True,
+                force=True,
+                resume=resume,
+            )
+        except P2pftlError as error:
+            print_text(str(error))
+            return 2
 
 
 @dataclass
