@@ -58,6 +58,14 @@ def synthetic_cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.fixture(scope="session", autouse=True)
+def keep_out_of_the_users_cache(synthetic_cache: Path) -> Iterator[None]:
+    """Features and copies of datasets go to the session's cache, unless a test chooses another."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("P2PFTL_CACHE", str(synthetic_cache))
+        yield
+
+
 @pytest.fixture
 def short() -> Iterator[Path]:
     """A TMPDIR with a short path, because Ray's sockets lie below it."""

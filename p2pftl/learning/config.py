@@ -92,7 +92,7 @@ class ModelSpec:
 
     @property
     def is_pretrained(self) -> bool:
-        """Whether the initial weights are known to come from earlier training."""
+        """Whether the initial weights may come from earlier training."""
         return self.weights is not None
 
     @property
@@ -150,8 +150,7 @@ class CustomModelSpec(ModelSpec):
 
     @property
     def is_pretrained(self) -> bool:
-        arguments = json.loads(self.arguments)
-        return bool(self.weights or arguments.get("pretrained"))
+        return True  # its own code may load them
 
     @property
     def call(self) -> str:

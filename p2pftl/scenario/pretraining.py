@@ -81,7 +81,7 @@ def describe_feature_folder(scenario: Scenario, layout: ParameterLayout) -> str:
 def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
     model, size = scenario.model, scenario.data.source.size
     is_random = not (model.is_pretrained or scenario.weights or scenario.source)
-    if is_random and not isinstance(model, CustomModelSpec):
+    if is_random:
         if isinstance(model, PretrainedSpec):
             yield f"{model.backbone} starts from random weights; model.weights: DEFAULT is ImageNet"
         elif isinstance(scenario.transfer, PartialTransfer) and layout.frozen:
