@@ -108,11 +108,13 @@ def check_embeddings(network: FlatModule, spec: ModelSpec) -> None:
     Raises:
         ScenarioError: E128 if its head is not one linear layer
     """
+    import torch
+
     from p2pftl.learning.networks.trial import has_embeddings
 
     if spec.backbone == "squeezenet1_1" and spec.embedding == "last":
         problem, fix = "squeezenet1_1 ends in a ReLU", "use squeezenet1_1_linear"
-    elif not has_embeddings(network):
+    elif not has_embeddings(network, torch.zeros(2, *spec.get_input_shape(spec.image_size))):
         problem = f"{spec.backbone} has another one"
         fix = "use another policy, or let the network end in nn.Linear(width, classes)"
     else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 
 import torch
 from torch import Tensor, nn
@@ -10,8 +11,6 @@ from torch import Tensor, nn
 from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.structure import GroupedNetwork, iterate_tensors, sum_outputs
-
-_RESHAPING = (nn.Flatten, nn.Unflatten, nn.Identity, nn.AdaptiveAvgPool2d)
 
 
 @torch.enable_grad()
@@ -76,9 +75,9 @@ def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
     for trained in ((), network.layout.names):
         network.set_trainable(trained)
         usual = get_answer(network(example))
-        with network.head.register_forward_hook(
-            lambda _, __, output: _make_extreme(output) if isinstance(output, Tensor) else output
-        ):
+        with ExitStack() as hooks:
+            for layer in _list_head_layers(network):
+                hooks.enter_context(layer.register_forward_hook(_answer_extremely))
             extreme = get_answer(network(example))
         adds_up = usual.shape[1] > 1 and bool((usual.sum(1) - 1).abs().max() < 1e-5)
         is_saturated = extreme.min() < 1e-6 and extreme.max() > 1 - 1e-6
@@ -89,16 +88,18 @@ def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
     return found
 
 
-def has_embeddings(network: FlatModule) -> bool:
+@torch.no_grad()
+def has_embeddings(network: FlatModule, example: Tensor) -> bool:
     """Return whether the head is one linear layer, and the output of the network is its output."""
     if isinstance(network.module, GroupedNetwork):
         return True
-    layers = [part for part in network.tail or () if not isinstance(part, _RESHAPING)]
-    layout = network.layout
+    layers, layout = _list_head_layers(network), network.layout
     return (
-        len(layers) == 1
+        network.tail is not None
+        and len(layers) == 1
         and isinstance(layers[0], nn.Linear | nn.Conv2d)
         and len(layout.names_in_groups(layout.depth - 1)) == 2  # weight and bias
+        and _is_last_step(layers[0], lambda: network(example))
     )
 
 
@@ -112,9 +113,18 @@ def _is_last_step(layer: nn.Module, run_network: Callable[[], Tensor]) -> bool:
 
     The layer is made to answer extreme values: a ReLU or a limit may leave ordinary ones alone.
     """
-    with layer.register_forward_hook(lambda _, __, output: _make_extreme(output)):
+    with layer.register_forward_hook(_answer_extremely):
         (output,) = iterate_tensors(run_network())
     return torch.equal(output, _make_extreme(output))
+
+
+def _list_head_layers(network: FlatModule) -> list[nn.Module]:
+    layers = network.leaf_modules(network.layout.depth - 1)
+    return [layer for layer in layers if any(True for _ in layer.parameters())]
+
+
+def _answer_extremely(layer: nn.Module, inputs: object, output: object) -> object:
+    return _make_extreme(output) if isinstance(output, Tensor) else output
 
 
 def _make_extreme(like: Tensor) -> Tensor:
