@@ -21,6 +21,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.scenario.plan import Plan
+from p2pftl.scenario.pretraining import pin_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario, dump_yaml
 from p2pftl.strategies.partners import NoPartners
@@ -42,6 +43,7 @@ def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
     """
     for key, problem, fix in _find_obstacles(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
+    scenario = pin_scenario(scenario)
     values = parse_yaml(dump_scenario(scenario), scenario.name).value
     ignored = [
         key for key in SIMULATED_KEYS if getattr(scenario, key) not in (None, (), False, Link())
@@ -73,11 +75,12 @@ def load_values(values: Mapping[str, Any], path: Path) -> Scenario:
     Raises:
         ScenarioError: E645 if the scenario cannot run live, and the errors of `load_scenario`
     """
+    _check_model_files(values.get("model"))
     document = parse_yaml(dump_yaml(values), path.name, fixed_place=path.name)
-    scenario = load_scenario(path, document=document, use_hub=False)
+    scenario = load_scenario(path, document=document)
     for key, problem, fix in _find_obstacles(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
-    return scenario
+    return pin_scenario(scenario)
 
 
 def outline_plan(plan: Plan) -> Outline:
@@ -135,6 +138,16 @@ def make_live_factory(
         settings=replace(factory.settings, encrypt=True),
         round_trip=outline.deadline / ROUND_TRIPS_PER_DEADLINE,
     )
+
+
+def _check_model_files(model: Any) -> None:
+    """Raise E645 if loading would fetch a model from the hub, or take one from the site's disk."""
+    section = model if isinstance(model, Mapping) else {"use": model or "compact"}
+    name = str(section.get("use", section.get("backbone", "compact")))
+    is_named = ":" in name or name.isidentifier()
+    if not (is_named or (section.get("weights") and section.get("config_file"))):
+        problem, fix = "the federation does not hold its files", "make it with p2pftl federate"
+        raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=f"model = {name}", fix=fix)
 
 
 def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:

@@ -48,7 +48,7 @@ from p2pftl.runner.source_task import SourceStage
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import Plan, add_network
-from p2pftl.scenario.pretraining import describe_feature_folder
+from p2pftl.scenario.pretraining import describe_feature_folder, pin_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
 from p2pftl.simulation import processes
@@ -95,6 +95,7 @@ def run_scenario(
         P2pftlError: for everything a user can correct
     """
     check_sinks((*scenario.sinks, *sinks))
+    scenario = pin_scenario(scenario)  # here, where a download can show its progress
     reaper = start_reaper()
     if executor == "ray":
         check_address(address)
@@ -501,7 +502,10 @@ def _format_closing_lines(
     early_stop = outcome.summary.last_state.describe_early_stop()
     warnings = outcome.summary.last_state.list_robustness_warnings()
     if plan := outcome.summary.last_state.plan:
-        warnings += [*plan.facts["model"].get("notes", ()), *list_noise_warnings(plan.facts)]
+        warnings += [
+            *plan.facts.get("model", {}).get("notes", ()),
+            *list_noise_warnings(plan.facts),
+        ]
     notes = (*document["data_notes"], early_stop, *outcome.notes, *warnings)
     yield from (f"note {note}" for note in notes if note)
 

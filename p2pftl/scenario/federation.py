@@ -20,6 +20,7 @@ from p2pftl.rng import derive_seed
 from p2pftl.scenario.checks.attacks import check_backdoor_target
 from p2pftl.scenario.checks.consistency import get_device_day
 from p2pftl.scenario.checks.devices import check_devices
+from p2pftl.scenario.pretraining import pin_scenario
 from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.security import SecuritySection
@@ -235,14 +236,14 @@ class Federation:
 def build_federation(scenario: Scenario) -> Federation:
     """List the studies of a scenario and distribute them to its twins.
 
-    This is quick: it creates no images and does not import torch.
+    It fetches a pretrained model that is not at hand. Else it is quick: it creates no images.
 
     Raises:
         ScenarioError: the scenario cannot run as written
         TopologyError: its topology cannot be built
         DataError: its data cannot be used
     """
-    scenario = drop_unused_settings(scenario)
+    scenario = drop_unused_settings(pin_scenario(scenario))
     data, cloud = scenario.data, scenario.cloud
     topology = scenario.topology.build(scenario.seed)
     scanners = {name: scenario.build_scanner(name) for name in topology.names}

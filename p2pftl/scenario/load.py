@@ -32,7 +32,7 @@ from p2pftl.scenario.parsing.overrides import (
     split_variants,
 )
 from p2pftl.scenario.parsing.yaml_text import Document, read_document
-from p2pftl.scenario.pretraining import fit_data_to_model, pin_scenario
+from p2pftl.scenario.pretraining import fit_data_to_model
 from p2pftl.scenario.schema import Scenario
 
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
@@ -50,9 +50,8 @@ def load_scenario(
     method: str | None = None,
     skip_source_task: bool = False,
     document: Document | None = None,
-    use_hub: bool = True,
 ) -> Scenario:
-    """Load and check a scenario file, and fetch and pin the weights of its model.
+    """Load and check a scenario file. No model is fetched yet, see `pin_scenario`.
 
     All variants are checked, not only the chosen one. Relative paths in the file start at its
     folder, or at the working folder if the file exists only there.
@@ -63,7 +62,6 @@ def load_scenario(
         method: name of a method that replaces that of the scenario, see `switch_method`
         skip_source_task: do not load and check the source task of the scenario
         document: content to take instead of the file's; the file need not exist then
-        use_hub: whether a model may come from the Hugging Face Hub
 
     Raises:
         ScenarioError: E101 to E135
@@ -77,15 +75,16 @@ def load_scenario(
         base, _ = split_variants(apply_overrides(document or read_document(path), overrides))
         changes = Document({"method": method}, {(): f"method {method}"}, {})
         switched = _apply_variant(base, method, changes, overrides, is_chosen=True)
-        chosen = _check_variant(switched, path, "method", method, skip_source_task=skip_source_task)
-        return pin_scenario(chosen, use_hub=use_hub)
+        return _check_variant(switched, path, "method", method, skip_source_task=skip_source_task)
     scenario, variants = load_with_variants(
         path, overrides, variant=variant, skip_source_task=skip_source_task, document=document
     )
-    if variant is not None and variant not in variants:
+    if variant is None:
+        return scenario
+    if variant not in variants:
         fix = suggest_name(variant, variants) if variants else "the scenario has no variants"
         raise ScenarioError(codes.UNKNOWN_KEY, f"no variant {variant}", where=str(path), fix=fix)
-    return pin_scenario(scenario if variant is None else variants[variant], use_hub=use_hub)
+    return variants[variant]
 
 
 def load_with_variants(
@@ -98,9 +97,8 @@ def load_with_variants(
 ) -> tuple[Scenario, dict[str, Scenario]]:
     """Load and check a scenario file; return the scenario itself, and its variants by name.
 
-    For arguments and errors see `load_scenario`; no model is fetched, see `pin_scenario`. An
-    override of a key in a section does not bring the section back in a variant that sets it to
-    null, unless that is the chosen `variant`.
+    For arguments and errors see `load_scenario`. An override of a key in a section does not bring
+    the section back in a variant that sets it to null, unless that is the chosen `variant`.
     """
     document = apply_overrides(document or read_document(path), overrides)
     base, changes = split_variants(document)

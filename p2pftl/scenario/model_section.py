@@ -6,9 +6,8 @@ import json
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from difflib import get_close_matches
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -20,7 +19,12 @@ from pydantic_core import CoreSchema, core_schema
 from p2pftl import codes
 from p2pftl.errors import P2pftlError, suggest_name
 from p2pftl.learning.config import Backbone, CustomModelSpec, ModelSpec, PretrainedSpec
-from p2pftl.learning.networks.pretrained.hub import CONFIG, LOCAL_OWNER, WEIGHTS
+from p2pftl.learning.networks.pretrained.hub import (
+    CONFIG,
+    LOCAL_OWNER,
+    WEIGHTS,
+    list_torchvision_classifiers,
+)
 from p2pftl.optional import format_install_command
 from p2pftl.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
 from p2pftl.scenario.parsing.dataclass_forms import (
@@ -35,8 +39,8 @@ from p2pftl.scenario.parsing.dataclass_forms import (
 )
 
 _REFERENCE = rf"{REFERENCE_PATTERN}|[A-Za-z_]\w*(\.\w+)+:[A-Za-z_]\w*"  # or MODULE:NAME
-_HUB_NAME = r"(\w[\w.-]*/)?\w[\w.-]*"  # without an owner it is one of torchvision
-_OWN_NETWORKS = ("compact",)  # a misspelling of it needs no torchvision to be refused
+_HUB_NAME = r"\w[\w.-]*/\w[\w.-]*|\w+"  # without an owner it is one of torchvision
+_WEIGHTS_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin", ".ckpt")
 _EXAMPLE = '"my_file:MyNet" or "torchvision.models:densenet121"'
 
 
@@ -73,15 +77,16 @@ class ModelSection(Section):
             "FILE:NAME of a class or function in a Python file beside the scenario, or MODULE:NAME"
             " of one in an installed package"
         )
-        sections: list[dict[str, Any]] = [
+        sections = [
             {
                 "type": "object",
-                "properties": {**keys, "use": name, "backbone": name},
-                "oneOf": [{"required": ["use"]}, {"required": ["backbone"]}],
+                "properties": {**keys, key: name},
+                "required": [key],
+                "additionalProperties": name is reference,
             }
             for name, keys in ((named, built_in_keys | pretrained_keys), (reference, custom_keys))
+            for key in ("use", "backbone")
         ]
-        sections[0]["additionalProperties"] = False
         return {"anyOf": [built_in, *sections, named, reference]}
 
 
@@ -128,14 +133,16 @@ def _read_pretrained(
 ) -> PretrainedSpec:
     """Return a model of torchvision or the hub by its name, or a saved one by its path."""
     path = resolve_path(Path(reference), folder)
-    is_name = re.fullmatch(_HUB_NAME, reference) and not reference.endswith(".safetensors")
-    if not is_name or ("/" in reference and (path / CONFIG).is_file()):
+    is_name = re.fullmatch(_HUB_NAME, reference) and not reference.endswith(_WEIGHTS_SUFFIXES)
+    # As in transformers, a folder goes before a model of the hub.
+    if not is_name or (not reference.isidentifier() and os.path.isfile(path / CONFIG)):
         weights = path if reference.endswith(".safetensors") else path / WEIGHTS
         for file in (weights, weights.with_name(CONFIG)):
             if not os.path.isfile(file):
                 fix = (
-                    "save the model with save_pretrained() or timm's save_for_hf(), as safetensors;"
-                    " for weights alone write model: {use: NAME, weights: FILE}"
+                    "give a folder that save_pretrained() or timm's save_for_hf() wrote, or"
+                    " {use: NAME, weights: FILE.safetensors}; a model of the hub is OWNER/NAME,"
+                    " such as timm/resnet18.a1_in1k"
                 )
                 raise make_validation_error(
                     codes.INVALID_WEIGHTS, f"no file {file}", fix, at=(key,)
@@ -147,19 +154,19 @@ def _read_pretrained(
             "config_file": str(weights.with_name(CONFIG)),
             **settings,
         }
-    elif "/" not in reference and get_close_matches(reference, _OWN_NETWORKS, cutoff=0.8):
-        raise _refuse_name(reference, key)
+    elif "/" not in reference and reference not in (names := list_torchvision_classifiers()):
+        raise _refuse_name(reference, key, names)
     spec: PretrainedSpec = fill_form(PretrainedSpec, settings, folder)
     return replace(spec, backbone=reference)
 
 
-def _refuse_name(reference: str, key: str) -> Exception:
+def _refuse_name(reference: str, key: str, more: Sequence[str] = ()) -> Exception:
     names = get_args(Backbone)
     return make_validation_error(
         codes.UNKNOWN_POLICY,
         f"must be one of {', '.join(names)}, a name of torchvision, OWNER/NAME on the Hugging Face"
         f" Hub, a folder, or MODULE:NAME such as {_EXAMPLE}",
-        suggest_name(reference, names),
+        suggest_name(reference, list(dict.fromkeys((*names, *more)))),
         at=(key,),
     )
 

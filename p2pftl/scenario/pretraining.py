@@ -48,9 +48,9 @@ def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
         yield ("data", "window"), problem, "leave data.window out"
 
 
-def pin_scenario(scenario: Scenario, *, use_hub: bool = True) -> Scenario:
+def pin_scenario(scenario: Scenario) -> Scenario:
     """Return the scenario with its model's files at hand and pinned; see `pin_model`."""
-    model = pin_model(scenario.model, use_hub=use_hub)
+    model = pin_model(scenario.model)
     scenario = replace(scenario, model=model)
     if isinstance(model, PretrainedSpec) and model.sets_data_size:
         return _change_source(scenario, size=min(model.size or 0, MAX_DATA_SIZE))

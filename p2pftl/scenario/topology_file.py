@@ -8,7 +8,7 @@ from typing import Annotated
 
 from pydantic import ValidationError
 
-from p2pftl.scenario.load import load_with_variants
+from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.dataclass_forms import Policy, fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
 from p2pftl.scenario.parsing.yaml_text import read_document
@@ -40,7 +40,7 @@ def read_topology(path: Path, seed: int | None) -> tuple[Topology, Link]:
         return GraphmlFile(path=str(path)).build(seed or 0), Link()
     document = read_document(path)
     if "use" not in document.value:
-        scenario, _ = load_with_variants(path, [] if seed is None else [f"seed={seed}"])
+        scenario = load_scenario(path, [] if seed is None else [f"seed={seed}"])
         return scenario.topology.build(scenario.seed), scenario.links
     try:
         filled: TopologyDocument = fill_form(

@@ -65,11 +65,8 @@ def _make_batch(network: object, data: DataShape) -> tuple[Tensor, Tensor, Any]:
         outputs = network.build_network(data).eval()(images).detach()
         return images, outputs, network.make_example_targets(outputs)
     classes = len(data.classes)
-    return (
-        torch.rand(4, *data.model.get_input_shape(data.size)),
-        torch.randn(4, classes),
-        torch.arange(4) % classes,
-    )
+    images = torch.rand(4, *data.model.get_input_shape(data.size))
+    return images, torch.randn(4, classes), torch.arange(4) % classes
 
 
 def _call(function: OwnFunction, key: str, *arguments: object) -> object:

@@ -662,9 +662,9 @@ def _get_device_day(place: Path) -> float:
     run = _find_run_folder(place)
     if run is None:
         return SECONDS_PER_DAY
-    from p2pftl.scenario.load import load_with_variants
+    from p2pftl.scenario.load import load_scenario
 
-    device = load_with_variants(run / "scenario.yaml")[0].device
+    device = load_scenario(run / "scenario.yaml").device
     return SECONDS_PER_DAY if device is None else device.day_s
 
 
@@ -694,10 +694,10 @@ def _refuse_file(out: Path) -> None:
 
 def _load_added_kernels(place: Path, file: Path | None) -> dict[str, Kernel]:
     """Return the kernels of the scenario, if `place` belongs to a run, and those of `file`."""
-    from p2pftl.scenario.load import load_kernels, load_with_variants
+    from p2pftl.scenario.load import load_kernels, load_scenario
 
     run = _find_run_folder(place)
-    of_run = load_with_variants(run / "scenario.yaml")[0].kernels if run else {}
+    of_run = load_scenario(run / "scenario.yaml").kernels if run else {}
     return of_run | (load_kernels(file) if file else {})
 
 

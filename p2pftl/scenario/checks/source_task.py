@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pftl.data.sources.domains import Domains
+from p2pftl.learning.networks.pretrained.hub import LOCAL_OWNER
 from p2pftl.rng import derive_seed
 
 if TYPE_CHECKING:
@@ -69,7 +70,8 @@ def find_source_conflicts(
         if before not in (None, after):
             problem = f"{source.name} has task.{key} {before}, this scenario {after}"
             yield path, problem, "use the same value in both"
-    if target.weights is not None:
+    is_saved_model = target.model.backbone.startswith(f"{LOCAL_OWNER}/")  # its folder has weights
+    if target.weights is not None and not is_saved_model:
         section = target.weights_key[0]
         fix = f"keep one: `source: null`, or `{section}: {{weights: null}}`"
         yield target.weights_key, "the initial weights already come from the source task", fix

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl import codes
-from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.model_file import hash_tensors
 from p2pftl.optional import require_extra
@@ -29,18 +29,15 @@ LOCAL_OWNER = "local"
 _UNUSED_KEYS = ("id2label", "label2id", "label_names", "label_descriptions")
 
 
-def pin_model(spec: ModelSpec, *, use_hub: bool = True) -> ModelSpec:
+def pin_model(spec: ModelSpec) -> ModelSpec:
     """Return `spec` with all that its files say, and their hash; download them if need be.
-
-    Args:
-        use_hub: whether files may come from the Hugging Face Hub or its cache
 
     Raises:
         P2pftlError: E127 if the files cannot be had, or are not those that `spec` pins; E139 if a
             package is missing
     """
     if isinstance(spec, PretrainedSpec):
-        spec = _read_torchvision(spec) if spec.is_torchvision else _read_files(spec, use_hub)
+        spec = _read_torchvision(spec) if spec.is_torchvision else _read_files(spec)
     weights = spec.checkpoint if isinstance(spec, PretrainedSpec) else spec.weights
     found = None if weights is None else _hash_weights(spec, weights)
     if spec.sha256 not in (None, found):
@@ -70,31 +67,28 @@ def _hash_file(path: str, *stamp: int) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _read_torchvision(spec: PretrainedSpec) -> PretrainedSpec:
+def list_torchvision_classifiers() -> list[str]:
+    """Return the names of torchvision's image classifiers. Imports torch."""
     from torchvision import models
 
+    names: list[str] = models.list_models(models)
+    return names
+
+
+def _read_torchvision(spec: PretrainedSpec) -> PretrainedSpec:
     from p2pftl.learning.networks.weights import find_torchvision_weights
 
-    if spec.backbone not in (names := models.list_models(models)):
-        others = ["compact", "squeezenet1_1_linear", *names]
-        raise ScenarioError(
-            codes.UNKNOWN_POLICY,
-            "neither a built-in network nor a classifier of torchvision (a model of the Hugging"
-            " Face Hub is OWNER/NAME, a folder ./NAME, a network of your own FILE:NAME)",
-            where=f"model.use = {spec.backbone}",
-            fix=suggest_name(spec.backbone, others),
-        )
     is_named = spec.weights and not spec.weights.endswith(".safetensors")
     member, where = str(spec.weights) if is_named else "DEFAULT", f"model.weights = {spec.weights}"
     preset = find_torchvision_weights(spec.backbone, member, where).transforms()
     return _fill_input(spec, preset.crop_size[0], preset.mean, preset.std)
 
 
-def _read_files(spec: PretrainedSpec, use_hub: bool) -> PretrainedSpec:
+def _read_files(spec: PretrainedSpec) -> PretrainedSpec:
     where = f"model.use = {spec.backbone}"
     require_extra("pretrained", where, code=codes.USER_CODE_NOT_LOADED)
-    if None in (spec.config_file, spec.weights) and (not use_hub or _is_local(spec)):
-        problem = "its files are not given, and nothing may be downloaded for it"
+    if None in (spec.config_file, spec.weights) and spec.backbone.startswith(f"{LOCAL_OWNER}/"):
+        problem = "it is a saved model, and its files are not given"
         raise _make_error(spec, problem, "set model.weights and model.config_file")
     file = Path(spec.config_file or _fetch(spec, CONFIG))
     if spec.config_file is None:  # from here on a commit, because a branch may move
@@ -105,10 +99,6 @@ def _read_files(spec: PretrainedSpec, use_hub: bool) -> PretrainedSpec:
         return replace(spec, hub_files=(str(file),))
     weights = _fetch(spec, WEIGHTS)
     return replace(spec, revision=Path(weights).parent.name, hub_files=(str(file), weights))
-
-
-def _is_local(spec: PretrainedSpec) -> bool:
-    return spec.backbone.startswith(f"{LOCAL_OWNER}/")
 
 
 def _read_input(spec: PretrainedSpec, config: Mapping[str, Any], file: Path) -> PretrainedSpec:

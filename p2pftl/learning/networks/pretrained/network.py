@@ -142,11 +142,16 @@ class PretrainedNetwork(GroupedNetwork):
         blocks, (own,) = find_blocks(self.backbone, used), owns
         if not (multilevel and blocks):
             return group_modules(blocks, used), own.shape[1]
-        stem, ends = (blocks[0], True), [(block, False) for block in blocks]
-        _, (first, *outputs) = self._run_backbone(noise, [stem, *ends], torch.clone)
-        chosen = {ends[k]: outputs[k] for k in choose_levels([part.shape for part in outputs])}
-        if is_channels_first(first.shape) and first.shape[1] > len(self.normalise.mean):
-            chosen = {stem: first} | chosen
+        candidates = [(block, is_input) for block in blocks for is_input in (True, False)]
+        features = dict(
+            zip(candidates, self._run_backbone(noise, candidates, torch.clone)[1], strict=True)
+        )
+        numbers = choose_levels([features[block, False].shape for block in blocks])
+        levels = [self._find_end(blocks, number) for number in numbers]
+        stem = features[blocks[0], True].shape
+        if is_channels_first(stem) and stem[1] > len(self.normalise.mean):
+            levels.insert(0, (blocks[0], True))
+        chosen = {level: features[level] for level in levels if features[level].dim() > 2}
         self.levels, summaries = [*chosen], [*map(_summarize_level, chosen.values())]
         # The own embedding of a ResNet is the mean of its last level once more.
         self._has_own_embedding = not any(
@@ -154,6 +159,15 @@ class PretrainedNetwork(GroupedNetwork):
         )
         width = sum(part.shape[1] for part in summaries) + self._has_own_embedding * own.shape[1]
         return group_modules(blocks, used), width
+
+    def _find_end(self, blocks: Sequence[str], number: int) -> Level:
+        """Return the output of a block; a bare convolution has its norm and ReLU behind it."""
+        is_bare = isinstance(self.backbone.get_submodule(blocks[number]), CONVOLUTIONS)
+        return (
+            (blocks[number + 1], True)
+            if is_bare and blocks[number + 1 :]
+            else (blocks[number], False)
+        )
 
 
 def _summarize_level(features: Tensor) -> Tensor:
