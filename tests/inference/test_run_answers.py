@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 import p2pftl
 from p2pftl.errors import P2pftlError
-from p2pftl.runner.model_card import encode_card
+from p2pftl.learning.networks.model_file import encode_card
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.tasks.detection.cascade import MIN_SCORE, Detections

@@ -29,6 +29,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.state_codec import join_pieces, pack_state, unpack_state
+from tests.learning.classifiers import flatten_module
 from tests.scenario.conftest import text
 
 IMAGES = torch.randn(6, 2, 4, 4, generator=torch.Generator().manual_seed(0))
@@ -42,7 +43,7 @@ def make_networks() -> tuple[FlatModule, nn.Module]:
         torch.manual_seed(0)
         module = nn.Sequential(nn.Conv2d(2, 3, 3), nn.Tanh(), nn.Flatten(), nn.Linear(12, 2))
     plain = copy.deepcopy(module)
-    return FlatModule(module, [IMAGES]), plain
+    return flatten_module(module, IMAGES), plain
 
 
 @dataclass
@@ -118,13 +119,12 @@ def test_the_recipe_replaces_the_gradient_norm_of_the_task_also_for_a_peer(
     class Limited(Regression):
         max_gradient_norm = 0.01
 
-    class Learner(Student):
-        def make_objective(self, network: FlatModule) -> Objective:
-            return Limited(network)
+    def make_objective(network: FlatModule) -> Objective:
+        return Limited(network)
 
     network, peer = make_networks()[0], make_networks()[0]
     start, recipe = network.to_vector(), Recipe(lr=1.0, max_gradient_norm=given)
-    student = Learner(network, peer, start, None, recipe, KEY)
+    student = Student(network, peer, start, None, recipe, KEY, make_objective, lambda: iter(()))
     loss = PeerModel(student, start, (1.0, 1.0), keep_peer=False)
     result = train_with_distillation(student, loss, Full().plan(0, network.layout), Full())
     for vector in (result.vector, loss.peer_vector):

@@ -21,6 +21,7 @@ from p2pftl.learning.transfer import (
     Full,
     GradualUnfreezing,
     Head,
+    Trainable,
     Transfer,
 )
 from p2pftl.params import ParameterLayout
@@ -224,7 +225,10 @@ def test_the_pull_is_half_mu_times_the_squared_distance() -> None:
 def test_every_registered_policy_plans_every_backbone(name: str) -> None:
     policy = find_policy("transfer", name)()
     for backbone in ("compact", "mobilenet_v3_small"):
-        layout = get_model_layout(ModelSpec(backbone, adapters=4), 3)  # type: ignore[arg-type]
+        spec = ModelSpec(backbone, adapters=4, image_size=32)  # type: ignore[arg-type]
+        layout = get_model_layout(spec, 3)
+        if name == "lora":  # it adds its own layers
+            layout = build_model(spec, 3, 0, trainable=Trainable(policy)).layout
         lesson = policy.plan(0, layout)
         assert lesson.shared
         assert set(lesson.shared) <= set(layout.names)

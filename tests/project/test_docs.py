@@ -30,7 +30,7 @@ from p2pftl import codes, registry
 from p2pftl.cli.main import app
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.events import EVENT_TYPES, Event
-from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.config import CustomModelSpec, PretrainedSpec
 from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.protocol import PhantomProtocol
@@ -444,19 +444,25 @@ def default_of(item: dataclasses.Field[Any]) -> object:
     return list(value) if isinstance(value, tuple) else value
 
 
+INPUT_FIELDS = {"image_size", "volume_slices"}
+SHARED_FIELDS = {*INPUT_FIELDS, "windows", "sha256"}
 SECTIONS = {
     "Top level": (Scenario, {"seed_chosen", "files"}),
     "data": (DataSection, {"source"}),
-    "model": (ModelSpec, {"volume_slices"}),
+    "model": (ModelSpec, INPUT_FIELDS),
+    "A pretrained backbone": (
+        PretrainedSpec,
+        {"backbone", "adapters", "architecture", "hub_files", "sets_data_size"} | SHARED_FIELDS,
+    ),
     "Any other network": (
         CustomModelSpec,
-        {"backbone", "adapters", "embedding", "arguments", "file", "image_size", "volume_slices"},
+        {"backbone", "adapters", "embedding", "arguments", "file"} | SHARED_FIELDS,
     ),
     "source": (SourceTask, set()),
     "Keys of detection": (DetectorSpec, set()),
     "training": (Recipe, {"rounds"}),
     "compute": (Compute, set()),
-    "feature_cache": (FeatureCache, set()),
+    "feature_cache": (FeatureCache, {"site_folder"}),
     "cloud": (CloudSection, {"coordinator"}),
     "secure_aggregation": (SecureAggregation, set()),
     "links": (Link, set()),

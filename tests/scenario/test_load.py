@@ -185,7 +185,7 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("topology", "{use: ^rng}", "E126", "did you mean ring?"),
         ("aggregator", "^mean", "E126", "no such aggregator"),
         ("aggregator", "^weigthed_mean", "E126", "did you mean weighted_mean?"),
-        ("model", "{backbone: ^resnet}", "E126", "did you mean resnet18?"),
+        ("model", "{backbone: ^resnet_18}", "E126", "did you mean resnet18?"),
         ("training", "{schedule: ^cosin}", "E126", "did you mean cosine?"),
         ("twins", "{ct-01: {vendor: ^SIMENS}}", "E126", "did you mean SIEMENS?"),
         (
@@ -199,7 +199,7 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("model", "{weights: ^model.pth}", "E127", "never loaded"),
         (
             "model",
-            "{backbone: resnet18, weights: ^IMAGENET1K_V9}",
+            "{backbone: resnet18, weights: ^IMAGENET_V1}",
             "E127",
             "did you mean IMAGENET1K_V1?",
         ),

@@ -138,6 +138,8 @@ def test_the_schema_knows_both_ways() -> None:
     for value in (
         "compact",
         "{adapters: 8}",
+        "facebook/dinov2-small",
+        "{use: resnet50, weights: DEFAULT, size: 112}",
         "'a:Net'",
         "{use: 'torchvision.models:a', width: 3}",
         "{backbone: 'a:Net', width: 3}",
@@ -145,10 +147,9 @@ def test_the_schema_knows_both_ways() -> None:
     ):
         editor.validate(parse_yaml(text(model=value), "f").value)
     for value in (
-        "compakt",
         "{adapter: 8}",
         "{backbone: compact, adapter: 8}",
-        "{use: compakt}",
+        "{use: timm/resnet18.a1_in1k, depth: 3}",
         "{use: 'a:Net', std: [0]}",
     ):
         assert not editor.is_valid(parse_yaml(text(model=value), "f").value), value

@@ -15,6 +15,7 @@ from safetensors.numpy import load
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
+from tests.hub import save_timm_model
 from tests.runs import Ran, here, keep_fast, write_scenario
 from tests.stand_in_gpu import use_stand_in_gpu
 from tests.tasks.encoder.shapes import stripes
@@ -57,6 +58,10 @@ CASES: dict[str, dict[str, Any]] = {
     "head-of-all-depths": {"transfer": "head", "model": {"embedding": "all"}},
     "head-uncached": {"transfer": "head", "feature_cache": {"memory": 0}},
     "adapters": {"transfer": "adapters", "model": {"adapters": 4}},
+    "pretrained-head": {"model": "./tiny", "transfer": "head"},
+    "pretrained-lora": {"model": "./tiny", "transfer": "lora", "training": ADAM},
+    "pretrained-windows": MULTILABEL
+    | {"model": {"use": "./tiny", "windows": ["lung", "brain", "bone"]}, "transfer": "last_blocks"},
     "fedprox": {"transfer": "fedprox"},
     "mobilenet": {"model": "mobilenet_v3_small", "transfer": "fedbn"},
     "adam": {"training": ADAM},
@@ -143,6 +148,8 @@ def write_new_image(folder: Path, data: dict[str, Any]) -> Path:
 
 @pytest.mark.parametrize("case", keep_fast(CASES, "own-network"))
 def test_a_run_on_the_gpu_gives_the_results_of_the_cpu(folder: Path, case: str) -> None:
+    if case.startswith("pretrained"):
+        save_timm_model(folder / "tiny")
     expected = run_on("cpu", folder, CASES[case])
     image = write_new_image(folder, (BASE | CASES[case])["data"])
     with use_stand_in_gpu() as gpu:

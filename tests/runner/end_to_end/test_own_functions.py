@@ -83,7 +83,7 @@ def test_segmentation_uses_each_of_them(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("base", "training", "says"),
     [
-        (CLASSES, {"loss": "mine:per_image"}, "tensor [4]"),
+        (CLASSES, {"loss": "mine:per_image"}, "tensor [2]"),
         (CLASSES, {"loss": "mine:broken"}, "ValueError"),
         (CLASSES, {"loss": "mine:haff"}, "half?"),
         (CLASSES, {"loss": "crossentropy"}, "cross_entropy?"),

@@ -11,12 +11,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save
 
 from p2pftl.comparison.run_matrix import expand_grid, load_variants
 from p2pftl.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.model_file import CARD_FORMAT, encode_card
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.runner import run as runner
 from p2pftl.runner.source_task import SourceStage
@@ -418,7 +419,8 @@ def test_a_folder_with_another_run_is_refused(
 def test_what_the_source_has_more_is_left_and_what_it_lacks_is_an_error(
     target: Path, run_target: Ran, tmp_path: Path
 ) -> None:
-    from safetensors.numpy import save_file
+    def save_file(tensors: dict[str, np.ndarray], file: Path) -> None:
+        file.write_bytes(save(tensors, encode_card({"format": CARD_FORMAT}, tensors)))
 
     stage = SourceStage.from_target(compile_plan(load_scenario(target)))
     source = tmp_path / "source"

@@ -1,0 +1,239 @@
+"""Test backbones of timm, transformers and torchvision against the libraries themselves."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+import torchvision
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+
+from p2pftl import codes
+from p2pftl.data.cohort import Cohort
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.pretrained.hub import pin_model
+from p2pftl.learning.transfer import Head, LastBlocks, Trainable
+from tests import hub
+from tests.runs import keep_fast
+
+IMAGES = torch.rand(3, 1, hub.SIDE, hub.SIDE, generator=torch.Generator().manual_seed(0))
+
+
+def normalise(images: Tensor, mean: Any = hub.MEAN, std: Any = hub.STD) -> Tensor:
+    return torchvision.transforms.functional.normalize(images.expand(-1, 3, -1, -1), mean, std)
+
+
+def scale(features: Tensor) -> Tensor:
+    return features / features.square().mean(1, keepdim=True).sqrt()
+
+
+@torch.no_grad()
+def embed(spec: PretrainedSpec, images: Tensor = IMAGES) -> Tensor:
+    model = build_model(spec, 2, 0)
+    return model.forward_until(images, model.layout.depth - 1)
+
+
+def assert_close(found: Tensor, expected: Tensor) -> None:
+    torch.testing.assert_close(found, expected.detach(), atol=2e-3, rtol=1e-3)
+
+
+def refusal(spec: PretrainedSpec) -> ScenarioError:
+    with pytest.raises(ScenarioError) as caught:
+        build_model(spec, 2, 0)
+    return caught.value
+
+
+@pytest.mark.parametrize("architecture", ["test_resnet", "test_vit"])
+def test_the_last_embedding_is_that_of_timm(tmp_path: Path, architecture: str) -> None:
+    plain = hub.save_timm_model(tmp_path / "m", architecture)
+    expected = plain.forward_head(plain.forward_features(normalise(IMAGES)), pre_logits=True)
+    assert_close(embed(hub.pin_folder(tmp_path / "m", embedding="last")), scale(expected))
+
+
+def test_the_head_sees_the_stem_and_every_stage_of_a_resnet(tmp_path: Path) -> None:
+    plain = hub.save_timm_model(tmp_path / "m")
+    stem, *stages = plain.forward_intermediates(normalise(IMAGES), intermediates_only=True)
+    expected = [scale(part.mean((2, 3))) for part in (plain.maxpool(stem), *stages)]
+    assert_close(embed(hub.pin_folder(tmp_path / "m")), torch.cat(expected, 1))
+
+
+@pytest.mark.slow
+def test_the_head_sees_four_blocks_and_the_class_token_of_a_transformer(tmp_path: Path) -> None:
+    plain, spec = hub.save_transformers_model(tmp_path), hub.pin_folder(tmp_path)
+    assert (spec.size, spec.mean, spec.std) == (hub.SIDE, hub.MEAN, hub.STD)
+    outputs = plain(normalise(IMAGES), output_hidden_states=True)
+    tokens = [torch.layer_norm(outputs.hidden_states[k], (16,)).mean(1) for k in (2, 4, 6, 8)]
+    assert_close(embed(spec), torch.cat([*map(scale, (*tokens, outputs.pooler_output))], 1))
+
+
+def test_a_transformer_takes_images_of_another_size(tmp_path: Path) -> None:
+    hub.save_timm_model(tmp_path / "m", "test_vit")
+    model = build_model(hub.pin_folder(tmp_path / "m", size=48), 2, 0)
+    assert model.module.get_parameter("backbone.pos_embed").shape[1] == 1 + 3 * 3
+    assert model(IMAGES).shape == (3, 2)
+
+
+def test_each_window_is_one_channel(tmp_path: Path) -> None:
+    plain = hub.save_timm_model(tmp_path / "m")
+    windows = ("lung", "soft_tissue", (300.0, 1000.0))
+    spec = hub.pin_folder(tmp_path / "m", windows=windows, embedding="last")
+    hu = np.random.default_rng(0).integers(-1500, 1500, (3, hub.SIDE, hub.SIDE), np.int16)
+    cohort = Cohort(hu, np.zeros(3, np.int64), "HU", spec.covering_window)
+    channels = [((hu - low) / (high - low)).clip(0, 1) for low, high in RANGES]
+    inputs = normalise(torch.tensor(np.stack(channels, 1), dtype=torch.float32))
+    expected = plain.forward_head(plain.forward_features(inputs), pre_logits=True)
+    assert_close(embed(spec, torch.from_numpy(cohort.images())), scale(expected))
+    assert refusal(replace(spec, windows=windows[:2])).code == codes.CONFLICTING_SETTINGS
+
+
+RANGES = ((-1350, 150), (-160, 240), (-200, 800))
+
+
+def test_a_volume_is_the_mean_and_the_maximum_of_its_slices(tmp_path: Path) -> None:
+    hub.save_timm_model(tmp_path / "m")
+    spec = hub.pin_folder(tmp_path / "m")
+    volumes = torch.stack((IMAGES.transpose(0, 1), 1 - IMAGES.transpose(0, 1)))
+    slices = torch.stack((embed(spec), embed(spec, 1 - IMAGES)))
+    expected = torch.cat((slices.mean(1), slices.amax(1)), 1)
+    assert_close(embed(replace(spec, volume_slices=3), volumes), expected)
+
+
+def test_only_what_is_trained_is_in_the_vector(tmp_path: Path) -> None:
+    hub.save_timm_model(tmp_path / "m")
+    spec = hub.pin_folder(tmp_path / "m")
+    whole, head, last = (
+        build_model(spec, 2, 0, trainable=trainable)
+        for trainable in (Trainable(), Trainable(Head()), Trainable(LastBlocks(2)))
+    )
+    assert head.layout.names == ("head.weight", "head.bias")
+    assert {name.split(".")[1] for name in last.layout.names[:-2]} == {"layer3", "layer4"}
+    assert {part.layout.size + part.layout.frozen for part in (head, last)} == {whole.layout.size}
+    assert torch.equal(head(IMAGES), whole(IMAGES))
+    adapting = build_model(spec, 2, 0, trainable=Trainable(Head(), adapts=True)).layout
+    assert "backbone.bn1.running_mean" in adapting.names
+    assert "backbone.layer1.0.conv1.weight" not in adapting.names
+
+
+def test_a_second_network_shares_the_memory_of_the_frozen_layers(tmp_path: Path) -> None:
+    hub.save_timm_model(tmp_path / "m")
+    first, second = (
+        build_model(hub.pin_folder(tmp_path / "m"), 2, 0, trainable=Trainable(Head()))
+        for _ in range(2)
+    )
+
+    def list_addresses(model: FlatModule) -> list[int]:
+        return [tensor.data_ptr() for tensor in model.list_constants().values()]
+
+    assert list_addresses(second.share_constants(first)) == list_addresses(first) != []
+    assert first.flat.data_ptr() != second.flat.data_ptr()
+
+
+@pytest.mark.parametrize("damage", ["missing", "not finite", "extra"])
+@pytest.mark.parametrize("library", keep_fast(["timm", "transformers"], "timm"))
+def test_weights_that_do_not_fit_are_refused(tmp_path: Path, library: str, damage: str) -> None:
+    if (library, damage) == ("transformers", "extra"):
+        pytest.skip("a checkpoint of transformers may have any head")
+    getattr(hub, f"save_{library}_model")(tmp_path / "m")
+    tensors = load_file(file := tmp_path / "m/model.safetensors")
+    name = next(name for name in sorted(tensors) if name.endswith("weight"))
+    if damage == "missing":
+        del tensors[name]
+    else:
+        tensors[name if damage == "not finite" else "more.weight"] = tensors[name] / 0
+    save_file({name: tensor.clone() for name, tensor in tensors.items()}, file)
+    assert refusal(hub.pin_folder(tmp_path / "m")).code == codes.INVALID_WEIGHTS
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"model_args": {"checkpoint_path": "/some/pickle.pth"}},
+        {"model_args": {"pretrained": True}},
+        {"architecture": "hf-hub:timm/resnet18.a1_in1k"},
+    ],
+)
+def test_a_configuration_cannot_make_timm_load_anything(tmp_path: Path, config: Any) -> None:
+    hub.save_timm_model(tmp_path / "m")
+    file = tmp_path / "m/config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | config))
+    assert refusal(hub.pin_folder(tmp_path / "m")).code == codes.INVALID_WEIGHTS
+
+
+@pytest.mark.slow
+def test_a_configuration_cannot_make_transformers_run_code(tmp_path: Path) -> None:
+    hub.save_transformers_model(tmp_path)
+    expected, file = embed(hub.pin_folder(tmp_path)), tmp_path / "config.json"
+    (tmp_path / "evil.py").write_text("raise SystemExit")
+    remote = dict.fromkeys(("_attn_implementation", "attn_implementation"), "someone/kernel")
+    config = json.loads(file.read_text()) | remote | {"auto_map": {"AutoModel": "evil.Model"}}
+    file.write_text(json.dumps(config))
+    assert torch.equal(embed(hub.pin_folder(tmp_path)), expected)
+    for kind in ("evil", "timm_backbone", "bert"):
+        file.write_text(json.dumps(config | {"model_type": kind}))
+        assert refusal(hub.pin_folder(tmp_path)).code == codes.INVALID_WEIGHTS
+
+
+TORCHVISION = {
+    "shufflenet_v2_x0_5": "fc",
+    "resnet50": "fc",
+    "densenet121": "classifier",
+    "efficientnet_b0": "classifier",
+    "swin_t": "head",
+}
+
+
+@pytest.mark.parametrize("name", keep_fast(TORCHVISION, "shufflenet_v2_x0_5"))
+def test_the_last_embedding_is_that_of_torchvision(tmp_path: Path, name: str) -> None:
+    plain = torchvision.models.get_model(name)
+    images = torch.rand(4, 1, 64, 64)
+    inputs = normalise(images, (0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
+    for layer in plain.modules():  # or its activations would vanish
+        layer.momentum = 1.0
+    plain(inputs)
+    save_file(plain.eval().state_dict(), file := tmp_path / "w.safetensors")
+    spec: Any = pin_model(PretrainedSpec(name, str(file), embedding="last", size=64))
+    plain.set_submodule(TORCHVISION[name], torch.nn.Identity())
+    assert_close(embed(spec, images), scale(plain(inputs)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "blocks", "width", "mean"),
+    [
+        ("timm/resnet18.a1_in1k", 8, 1024, 0.485),
+        ("timm/resnet50.a1_in1k", 16, 3904, 0.485),
+        ("microsoft/resnet-50", 16, 3904, 0.485),
+        ("facebook/dinov2-small", 12, 1920, 0.485),
+        ("google/vit-base-patch16-224", 12, 3840, 0.5),
+    ],
+)
+def test_a_model_of_the_hub_gives_what_its_library_gives(
+    name: str, blocks: int, width: int, mean: float
+) -> None:
+    spec = hub.require_hub_model(name)
+    assert spec.mean is not None
+    assert (spec.size, spec.mean[0]) == (224, mean)
+    layout = build_model(spec, 2, 0, trainable=Trainable(Head())).layout
+    assert (layout.depth, layout.shapes[0]) == (blocks + 2, (2, width))
+    images = torch.rand(2, 1, 224, 224)
+    inputs = normalise(images, spec.mean, spec.std)
+    if name.startswith("timm/"):
+        import timm
+
+        expected = timm.create_model(name, pretrained=True, num_classes=0).eval()(inputs)
+    else:
+        from transformers import AutoModel
+
+        outputs = AutoModel.from_pretrained(name).eval()(inputs)
+        is_resnet = "resnet" in name
+        expected = outputs.pooler_output.flatten(1) if is_resnet else outputs[0][:, 0]
+    assert_close(embed(replace(spec, embedding="last"), images), scale(expected))

@@ -1,0 +1,87 @@
+"""Test LoRA on pretrained, built-in and other networks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import CustomModelSpec, ModelSpec, Recipe
+from p2pftl.learning.lora import Lora
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.model_file import merge_lora
+from p2pftl.learning.transfer import Trainable
+from tests import hub
+from tests.learning.blobs import blobs
+from tests.learning.classifiers import fit_model
+
+pytest.importorskip("peft")
+COHORT = blobs(8)
+IMAGES = torch.from_numpy(COHORT.images())
+
+
+class Attention(nn.Module):
+    """Has linear layers that are never called as modules, and two with tied weights."""
+
+    def __init__(self, classes: int) -> None:
+        super().__init__()
+        self.first, self.a, self.b = nn.Linear(32, 8), nn.Linear(8, 8), nn.Linear(8, 8)
+        self.b.weight = self.a.weight
+        self.attention, self.mix = nn.MultiheadAttention(8, 2, batch_first=True), nn.Linear(8, 8)
+        self.head = nn.Linear(8, classes)
+
+    def forward(self, images: torch.Tensor) -> Any:
+        rows = self.b(self.a(self.first(images[:, 0])))
+        return self.head(self.mix(self.attention(rows, rows, rows)[0]).mean(1))
+
+
+def make_spec(kind: str, folder: Path) -> ModelSpec:
+    if kind == "built-in":
+        return ModelSpec(image_size=32)
+    if kind == "own":
+        return CustomModelSpec(f"{__name__}:Attention", image_size=32)
+    hub.save_timm_model(folder / "m", kind)
+    return hub.pin_folder(folder / "m")
+
+
+@pytest.mark.parametrize("kind", ["test_resnet", "test_vit", "built-in", "own"])
+def test_it_trains_only_its_updates_and_they_merge_into_the_weights(
+    tmp_path: Path, kind: str
+) -> None:
+    spec, policy = make_spec(kind, tmp_path), Lora(rank=2, alpha=3)
+    plain, model = build_model(spec, 2, 1), build_model(spec, 2, 1, trainable=Trainable(policy))
+    torch.testing.assert_close(model(IMAGES), plain(IMAGES))
+    assert all("lora_" in name for name in model.layout.names[:-2])
+    frozen = {name: tensor.clone() for name, tensor in model.list_constants().items()}
+    start, plan = model.to_vector(), policy.plan(0, model.layout)
+    recipe = Recipe("adam", lr=0.02, batch=4, epochs=2)
+    end = fit_model(model, start, COHORT, recipe, plan, policy, seed=1, twin="a", round=0).vector
+    before, after = model.layout.unflatten(start), model.layout.unflatten(end)
+    assert not [name for name in before if (before[name] == after[name]).all()]
+    assert all(map(torch.equal, frozen.values(), model.list_constants().values()))
+    merged = merge_lora(after | {name: tensor.numpy() for name, tensor in frozen.items()})
+    plain.load(plain.layout.flatten(merged))
+    torch.testing.assert_close(plain(IMAGES), model(IMAGES), atol=1e-4, rtol=1e-4)
+
+
+def test_targets_choose_the_layers_by_the_end_of_their_name(tmp_path: Path) -> None:
+    spec = make_spec("test_vit", tmp_path)
+    layout = build_model(spec, 2, 1, trainable=Trainable(Lora(targets=("attn.proj",)))).layout
+    assert {name.split(".", 3)[3] for name in layout.names[:-2]} == {
+        f"attn.proj.lora_{part}.default.weight" for part in "AB"
+    }
+    with pytest.raises(ScenarioError) as caught:
+        build_model(spec, 2, 1, trainable=Trainable(Lora(targets=("qkv", "qvk"))))
+    assert caught.value.code == codes.OUT_OF_RANGE
+
+
+def test_every_process_draws_the_same_updates(tmp_path: Path) -> None:
+    spec, trainable = make_spec("test_resnet", tmp_path), Trainable(Lora())
+    first, second, other = (build_model(spec, 2, k, trainable=trainable) for k in (1, 1, 2))
+    assert first.to_vector().tobytes() == second.to_vector().tobytes()
+    assert (first.to_vector()[:8] != other.to_vector()[:8]).all()
