@@ -57,6 +57,7 @@ nav:
       - Words from federated learning: words.md
   - How to:
       - Use your own data: data.md
+      - Start from a pretrained model: pretrained.md
       - Use your own network: own-network.md
       - Write an aggregator: own-aggregator.md
       - Extend anything else: extending.md
