@@ -1,4 +1,4 @@
-"""Backbones of timm, transformers and torchvision by name.
+"""Backbones of timm, transformers and torchvision by name: their files, blocks and a new head.
 
-`hub` fetches their files, `libraries` builds them, and `network` puts a head on their `blocks`.
+May import the rest of `learning.networks`, `learning.config` and the root modules.
 """
