@@ -166,7 +166,7 @@ def main() -> None:
         for part, measured in parts(
             FULL if chosen.full else SHORT, chosen.precision, Path(name)
         ).items():
-            if (chosen.keep_classes and part not in chosen.keep_classes) or (
+            if (chosen.only and part not in chosen.only) or (
                 part in OTHERS and importlib.util.find_spec(f"benchmarks.{part}") is None
             ):
                 continue
