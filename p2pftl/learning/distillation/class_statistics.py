@@ -8,8 +8,9 @@ This module imports no torch.
 
 from __future__ import annotations
 
+import hashlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Literal
 
 import numpy as np
@@ -21,6 +22,8 @@ ShrinkageTarget = Literal["identity", "diagonal"]
 HeadSolver = Callable[[Vector, int, float, ShrinkageTarget], tuple[Vector, Vector]]
 ABSENT_CLASS_BIAS = -1e6  # bias of a class without images
 RIDGE_TEMPERATURE = 0.1
+_MAX_HEADS = 256
+_heads: dict[Hashable, tuple[Vector, Vector]] = {}
 
 
 def get_statistics_shapes(classes: int, width: int) -> tuple[tuple[int, ...], ...]:
@@ -47,7 +50,7 @@ def compute_class_statistics(
     embeddings, labels = embeddings[chosen], labels[chosen]
     sums = np.stack([embeddings[labels == label].sum(0) for label in range(classes)])
     products = embeddings.T @ embeddings
-    upper = products[np.triu_indices(len(products))]
+    upper = products[_mask_upper(len(products))]
     return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
 
 
@@ -83,7 +86,8 @@ def fit_linear_discriminant(
         if towards == "diagonal":
             # An element that hardly varies must not outweigh all others.
             target = np.maximum(np.diag(within), 1e-3 * mean_variance)
-        within = (1 - shrink) * within + shrink * np.diag(target)
+        within *= 1 - shrink
+        within[np.diag_indices(width)] += shrink * target
     else:  # only rounding errors: the identity gives the nearest mean
         within = np.eye(width)
     weight = np.linalg.solve(within, means.T).T
@@ -138,13 +142,25 @@ def set_head_from_statistics(
         return model
     try:
         with np.errstate(all="ignore"):
-            weight, bias = solve(statistics, classes, shrink, towards)
+            weight, bias = _solve_once(solve, statistics, classes, shrink, towards)
     except np.linalg.LinAlgError:
         return model
     if not (np.isfinite(weight).all() and np.isfinite(bias).all()):
         return model
     start, _ = layout.spans[-2]
     return np.concatenate((model[:start], weight.ravel(), bias))
+
+
+def _solve_once(
+    solve: HeadSolver, statistics: Vector, classes: int, shrink: float, towards: ShrinkageTarget
+) -> tuple[Vector, Vector]:
+    """Return the result of `solve`, remembered: a model is scored, probed and saved with it."""
+    key = solve, hashlib.sha256(statistics.tobytes()).digest(), classes, shrink, towards
+    if (head := _heads.get(key)) is None:
+        if len(_heads) >= _MAX_HEADS:
+            _heads.clear()
+        head = _heads[key] = solve(statistics, classes, shrink, towards)
+    return head
 
 
 def _unpack_statistics(
@@ -154,9 +170,14 @@ def _unpack_statistics(
     values: npt.NDArray[np.float64] = statistics.astype(np.float64)
     width = _solve_width(len(values) - classes, classes)
     products = np.zeros((width, width))
-    products[np.triu_indices(width)] = values[classes * width : -classes]
-    products += np.triu(products, 1).T
+    upper = _mask_upper(width)
+    products[upper] = products.T[upper] = values[classes * width : -classes]
     return values[: classes * width].reshape(classes, width), products, values[-classes:]
+
+
+def _mask_upper(width: int) -> npt.NDArray[np.bool_]:
+    """Return the upper triangle with the diagonal; a mask selects faster than indices do."""
+    return ~np.tri(width, k=-1, dtype=np.bool_)
 
 
 def _solve_width(size: int, classes: int) -> int:

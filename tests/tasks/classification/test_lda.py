@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -272,3 +273,22 @@ def test_a_twin_that_adapts_keeps_what_it_knew() -> None:
     after = fitted(task, before, 1, adapt=True)
     assert np.array_equal(task.split_vector(after)[1], task.split_vector(before)[1])
     assert (task.split_vector(after)[0] != task.split_vector(before)[0]).any()
+
+
+def test_equal_statistics_are_solved_once_and_changed_ones_again() -> None:
+    calls = []
+
+    def solve(*arguments: Any) -> tuple[Vector, Vector]:
+        calls.append(arguments)
+        return fit_linear_discriminant(*arguments)
+
+    def set_head(statistics: Vector, shrink: float) -> Vector:
+        return set_head_from_statistics(START, statistics, MODEL.layout, shrink, solve=solve)
+
+    statistics = compute_class_statistics(*points(width=MODEL.layout.shapes[-2][1]), 3, 1)
+    first = set_head(statistics, 0.1)
+    assert np.array_equal(set_head(statistics.copy(), 0.1), first)
+    assert len(calls) == 1
+    assert not np.array_equal(set_head(statistics, 0.2), first)
+    statistics[0] += 1
+    assert not np.array_equal(set_head(statistics, 0.1), first)
