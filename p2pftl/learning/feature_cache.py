@@ -161,6 +161,21 @@ class FrozenLayers:
         keys, shape = _hash_images(inputs), tuple(inputs.shape[1:])
         return self._stack(self._fetch(keys, shape, lambda rows: inputs[rows]))
 
+    @torch.no_grad()
+    def look_up_batch(self, inputs: Tensor) -> Tensor:
+        """Return the features of inputs [B, ...] that always come together, such as probe images.
+
+        They are computed as one batch in the network's present precision, and kept in memory only.
+        """
+        if not self.depth:
+            return inputs
+        network, memory = self.cache.network, self.cache.memory
+        key = self.depth, self.values, network.compute, inputs.shape, *_hash_images(inputs)
+        if (features := memory.get(key)) is None:
+            features = network.forward_until(inputs, self.depth).cpu()
+            memory.put(key, features)
+        return features.to(network.device, copy=True)  # the next layer may work in place
+
     def read(self, view: View, rows: Rows) -> Tensor:
         """Return the features of some rows of a view; a cached image is not even read."""
         if not (self.depth and self.cache.is_enabled):

@@ -245,8 +245,9 @@ class NetworkLearner(LocalTask):
         """Return the output of the model `vector` for inputs, as `score` gets it in 32 bits."""
         self.model.load(vector)
         self.model.freeze()
+        layers = self.cache.freeze(self.count_frozen(self.last_round, CurrentData()))
         with self.model.use_32_bits():
-            return [self.model(images).cpu()]
+            return [self.model.forward_from(layers.look_up_batch(images), layers.depth).cpu()]
 
 
 def _convert_to_numbers(scores: Any) -> Any:

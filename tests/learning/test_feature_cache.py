@@ -24,7 +24,7 @@ from p2pftl.learning.transfer import FedRep, Full, GradualUnfreezing, Head, Tran
 from p2pftl.params import Vector
 from p2pftl.rng import make_generator
 from tests.learning.blobs import blobs
-from tests.learning.classifiers import fit_model, score_model
+from tests.learning.classifiers import build_classifier, fit_model, score_model
 from tests.runs import keep_fast
 
 prepare_torch()
@@ -276,3 +276,20 @@ def test_the_frozen_depth_is_the_lowest_group_with_a_trained_entry(model: FlatMo
     assert count_frozen_groups(layout, ("block2.1.running_mean", "head.bias")) == 2
     assert count_frozen_groups(layout, layout.names_in_groups(layout.depth - 1)) == layout.depth - 1
     assert count_frozen_groups(layout, ()) == layout.depth - 1
+
+
+def test_probe_images_pass_a_frozen_body_once_and_a_changed_one_again() -> None:
+    model = build_model(ModelSpec(), 2, 1)
+    features = CachedFeatures(model, FeatureCache())
+    task = build_classifier("ct-01", model, START, {}, RECIPE, Head(), 1, 2, features)
+    images, passes = torch.from_numpy(COHORT.images())[:3], []
+    first = next(part for part in model.module.modules() if isinstance(part, torch.nn.Conv2d))
+    first.register_forward_hook(lambda *_: passes.append(1))
+    other_head, other_body = START.copy(), START.copy()
+    other_head[-1] += 1
+    other_body[0] += 1
+    for vector, expected in ((START, 1), (other_head, 0), (other_body, 1)):
+        passes.clear()
+        (outputs,) = task.compute_outputs(vector, images)
+        assert len(passes) == expected
+        assert torch.equal(outputs, model(images))
