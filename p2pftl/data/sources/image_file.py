@@ -143,12 +143,19 @@ def _to_grey_values(image: Image.Image) -> tuple[npt.NDArray[np.uint8 | np.int32
     if upright.mode in _GREY16_MODES:
         return np.asarray(upright).astype(np.int32), reasons
     if upright.mode in _TRANSPARENT_MODES:
-        transparent = upright.convert("RGBA")
-        black = Image.new("RGBA", transparent.size, (0, 0, 0, 255))
-        upright = Image.alpha_composite(black, transparent).convert("RGB")
+        upright = _blend_with_black(upright.convert("RGBA"))
     if upright.mode == "RGB":  # JPEG's errors give grey images a little colour
-        reasons += [_COLOURED] * bool(np.ptp(np.asarray(upright.reduce(4)), axis=2).max() > 32)
+        # One array for each channel: numpy is slow along a short last axis.
+        channels = [np.asarray(channel) for channel in upright.reduce(4).split()]
+        reasons += [_COLOURED] * bool(np.ptp(channels, axis=0).max() > 32)
     return np.asarray(upright.convert("L")), reasons
+
+
+def _blend_with_black(image: Image.Image) -> Image.Image:
+    """Return an RGBA image as RGB; most are opaque, and need no blending."""
+    if np.asarray(image.getchannel("A")).min() < 255:
+        image = Image.alpha_composite(Image.new("RGBA", image.size, (0, 0, 0, 255)), image)
+    return image.convert("RGB")
 
 
 @contextmanager
