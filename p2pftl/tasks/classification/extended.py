@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
 import numpy as np
@@ -31,17 +31,21 @@ class ExtendedParametersTask(Generic[P]):
         task: task of the model alone; it computes the scores
         policy: knowledge policy with parameters of its own
         layout: layout of the whole vector
+        start: the initial vector if the twins of a process share one; None to make a new one
     """
 
     task: ClassificationTask
     policy: P
     layout: ParameterLayout
+    start: Vector | None = field(default=None, kw_only=True)
 
     @property
     def samples(self) -> int:
         return self.task.samples
 
     def initial_parameters(self) -> Vector:
+        if self.start is not None:
+            return self.start
         start = self.task.initial_parameters()
         return np.concatenate((start, np.zeros(self.layout.size - len(start), np.float32)))
 

@@ -107,6 +107,7 @@ class Classification(NetworkTask):
         return tabulate_classes(compute_answers(network, cohort), card["classes"])
 
     def build_task(self, setup: TwinSetup) -> Task:
+        from p2pftl.tasks.classification.extended import ExtendedParametersTask
         from p2pftl.tasks.classification.task import ClassificationTask
         from p2pftl.tasks.network_learner import list_learner_fields
 
@@ -115,7 +116,11 @@ class Classification(NetworkTask):
             classes=len(setup.data.classes),
             own_test_rows=setup.own_test_rows,
         )
-        return _extend_task(task, setup)
+        extended = _extend_task(task, setup)
+        if not isinstance(extended, ExtendedParametersTask):
+            return extended
+        start = setup.make_once("extended start", extended.initial_parameters)
+        return replace(extended, start=start)
 
 
 def tabulate_classes(logits: Tensor, classes: Sequence[str]) -> dict[str, list[Any]]:
