@@ -14,6 +14,8 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.split import ScannerSplit
 from p2pftl.errors import DataError
+from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.transfer import Head
 from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
 from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
 from p2pftl.rng import derive_seed
@@ -21,6 +23,7 @@ from p2pftl.scenario.checks.attacks import check_backdoor_target
 from p2pftl.scenario.checks.consistency import get_device_day
 from p2pftl.scenario.checks.devices import check_devices
 from p2pftl.scenario.pretraining import pin_scenario
+from p2pftl.scenario.pretraining import measure_backbone
 from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.security import SecuritySection
@@ -171,7 +174,10 @@ class Federation:
             for name in order_by_neighbours(self.topology)
             if name not in set(separate)
         }
-        return pack_participants(speeds, separate, self.scenario.twins_per_actor, cores)
+        scenario = self.scenario
+        size = measure_backbone(scenario.model)
+        is_frozen = isinstance(scenario.model, PretrainedSpec) and scenario.transfer == Head()
+        return pack_participants(speeds, separate, scenario.twins_per_actor, cores, size, is_frozen)
 
     def prepare_data(self, progress: ProgressCallback) -> Self:
         """Create the files that the data source and the cloud need.

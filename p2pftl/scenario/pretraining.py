@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl.data.cohort import SiteSource
-from p2pftl.learning.config import CustomModelSpec, PretrainedSpec, find_feature_folder
+from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec, find_feature_folder
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.transfer import PartialTransfer
 from p2pftl.params import ParameterLayout
@@ -55,6 +55,12 @@ def pin_scenario(scenario: Scenario) -> Scenario:
     if isinstance(model, PretrainedSpec) and model.sets_data_size:
         return _change_source(scenario, size=min(model.size or 0, MAX_DATA_SIZE))
     return scenario
+
+
+def measure_backbone(model: ModelSpec) -> int:
+    """Return the bytes in the file of a pretrained backbone's weights, 0 if it has none."""
+    file = Path(model.checkpoint or "") if isinstance(model, PretrainedSpec) else Path()
+    return file.stat().st_size if file.suffix == ".safetensors" and file.is_file() else 0
 
 
 def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> dict[str, Any]:

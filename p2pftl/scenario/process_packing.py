@@ -26,6 +26,9 @@ PROCESS_BYTES = 0.4e9
 All processes together may need half of the machine's memory; the rest is for data and other uses.
 """
 
+BACKBONE_COPIES = 3
+"""Copies of a pretrained backbone in a process at its peak: the file, the network, one to save."""
+
 
 @dataclass(frozen=True)
 class Packing:
@@ -45,6 +48,8 @@ def pack_participants(
     isolated: Sequence[str],
     twins_per_process: int | Literal["auto"],
     cores: int,
+    backbone_bytes: int = 0,
+    is_frozen: bool = False,
 ) -> Packing:
     """Distribute participants to processes.
 
@@ -56,10 +61,15 @@ def pack_participants(
         isolated: participants that get a process of their own
         twins_per_process: number of twins per process. "auto" is one if cores and memory suffice,
             else as many as needed for one process per core.
+        backbone_bytes: size of the weights of a pretrained backbone, which every process holds;
+            "auto" leaves cores unused if the memory is too small for them
+        is_frozen: whether only a head on it is trained. "auto" then starts at most one process per
+            core, because each one loads the backbone and may embed all test images
     """
     count = len(speeds)
     if twins_per_process == "auto":
-        each, reason = _choose_twins_per_process(count, cores), "chosen by auto"
+        each = _choose_twins_per_process(count, cores, backbone_bytes, is_frozen)
+        reason = "chosen by auto"
     else:
         each, reason = twins_per_process, "as asked"
     processes = math.ceil(count / each)
@@ -110,9 +120,12 @@ def _distribute_twins(speeds: Mapping[str, float], processes: int) -> list[list[
     return workers
 
 
-def _choose_twins_per_process(count: int, cores: int) -> int:
+def _choose_twins_per_process(count: int, cores: int, backbone_bytes: int, is_frozen: bool) -> int:
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    fits_memory = count * PROCESS_BYTES <= memory / 2
-    if count <= TWINS_PER_CORE * cores and fits_memory:
+    fitting = memory / 2 / (PROCESS_BYTES + BACKBONE_COPIES * backbone_bytes)
+    if count <= min(fitting, cores if is_frozen else TWINS_PER_CORE * cores):
         return 1
+    if backbone_bytes:
+        machines = math.ceil(cores / (os.cpu_count() or 1))  # of a cluster, taken to be alike
+        cores = max(1, min(cores, int(fitting) * machines))
     return math.ceil(count / cores)

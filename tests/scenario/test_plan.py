@@ -5,12 +5,13 @@ What scanners and membership do to a run.
 
 from __future__ import annotations
 
+import os
 import pickle
 import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,8 @@ from p2pftl.data.cohort import Catalogue, DataSource
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError, ScenarioError
+from p2pftl.learning.config import ModelSpec, PretrainedSpec
+from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.scenario.checks.devices import convert_device_faults
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
@@ -381,11 +384,49 @@ def test_no_process_has_more_twins_than_another_or_all_the_fast_ones(
     assert len(set(speeds)) < len(speeds) or len(set(homes)) == len(homes)
 
 
+@pytest.mark.parametrize(
+    ("transfer", "megabytes", "twins", "cores", "processes"),
+    [
+        (Full(), 90, 8, 4, 8),
+        (Head(), 90, 8, 4, 4),
+        (Head(), 90, 3, 4, 3),
+        (Head(), 1200, 8, 4, 2),
+        (Full(), 1200, 4, 4, 2),
+        (Head(), 9000, 8, 4, 1),
+        (Head(), 1200, 16, 16, 8),  # four machines
+    ],
+)
+def test_auto_starts_no_more_processes_than_a_pretrained_backbone_is_worth(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    transfer: Transfer,
+    megabytes: int,
+    twins: int,
+    cores: int,
+    processes: int,
+) -> None:
+    monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": 2**22, "SC_PAGE_SIZE": 4096}.get)
+    monkeypatch.setattr(os, "cpu_count", lambda: 4)
+    with (tmp_path / "model.safetensors").open("wb") as file:
+        file.truncate(megabytes * 10**6)  # sparse
+    model = PretrainedSpec("owner/name", weights=file.name)
+    plan = Federation(
+        scenario=Packed("auto", False, model=model, transfer=transfer),  # type: ignore[arg-type]
+        world=Crashing(Ring(twins=twins).build(1), set()),  # type: ignore[arg-type]
+        catalogue=Catalogue((), (), True, "HU"),
+        acquired_shards={},
+        acquired_by=defaultdict(Scanner),
+    )
+    assert len(plan.pack_processes(cores).workers) == processes
+
+
 @dataclass(frozen=True)
 class Packed:
     twins_per_actor: Any
     cloud: bool = True
     pooled: bool = False
+    model: ModelSpec = field(default_factory=ModelSpec)
+    transfer: Transfer = field(default_factory=Full)
 
 
 @dataclass(frozen=True)
