@@ -143,9 +143,7 @@ def _other(name: str, options: Sequence[str], folder: Path) -> Callable[[], Rows
 def main() -> None:
     """Run the parts and write what they found."""
     options = argparse.ArgumentParser(description="All benchmarks, into one file of results.")
-    options.add_argument(
-        "--full", action="store_true", help="everything that docs/performance.md shows: two hours"
-    )
+    options.add_argument("--full", action="store_true", help="all parts at full size: two hours")
     options.add_argument(
         "--only",
         nargs="+",

@@ -204,7 +204,10 @@ TABLES: dict[str, Callable[[Sequence[Row]], str]] = {
     "barrier": barrier_table,
     "scale": scale_table,
     "peers": peers_table,
-    **{name: others_table(name) for name in ("conductor", "features", "precision", "segmentation")},
+    **{
+        name: others_table(name)
+        for name in ("conductor", "features", "precision", "pretrained", "segmentation")
+    },
 }
 
 

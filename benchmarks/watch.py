@@ -23,8 +23,8 @@ class Watched:
     """Measurements of a command; times are seconds of the monotonic clock.
 
     spoke: first output; appeared: when the awaited file was there; memory: highest sum of
-    proportional set sizes, bytes, 0 if it was not asked for; samples: (time, processor use of every
-    process of the tree).
+    proportional set sizes, bytes, 0 if it was not asked for; resident: likewise the peak resident
+    set size of the largest process; samples: (time, processor use of every process of the tree).
     """
 
     started: float
@@ -34,6 +34,7 @@ class Watched:
     code: int = -1
     output: str = ""
     memory: int = 0
+    resident: int = 0
     samples: list[tuple[float, Sample]] = field(default_factory=list)
 
     def cpu(
@@ -149,15 +150,17 @@ def _sample(root: int, seen: Watched, memory: bool) -> None:
             )
             sample[pid] = title, (int(fields[11]) + int(fields[12])) / TICK
             if memory:
-                total += _proportional(pid)
+                # Pss: memory shared by n processes counts one nth for each.
+                total += _read_bytes(f"/proc/{pid}/smaps_rollup", "Pss:")
+                seen.resident = max(seen.resident, _read_bytes(f"/proc/{pid}/status", "VmHWM:"))
     seen.samples.append((time.monotonic(), sample))
     seen.memory = max(seen.memory, total)
 
 
-def _proportional(pid: int) -> int:
-    """Proportional set size in bytes: memory shared by n processes counts one nth for each."""
-    for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
-        if line.startswith("Pss:"):
+def _read_bytes(file: str, key: str) -> int:
+    """Return a size from a file of /proc in bytes, 0 if it has none."""
+    for line in Path(file).read_text().splitlines():
+        if line.startswith(key):
             return int(line.split()[1]) * 1024
     return 0
 

@@ -22,8 +22,7 @@ from p2pftl.rng import derive_seed
 from p2pftl.scenario.checks.attacks import check_backdoor_target
 from p2pftl.scenario.checks.consistency import get_device_day
 from p2pftl.scenario.checks.devices import check_devices
-from p2pftl.scenario.pretraining import pin_scenario
-from p2pftl.scenario.pretraining import measure_backbone
+from p2pftl.scenario.pretraining import measure_backbone, pin_scenario
 from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.security import SecuritySection

@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 import benchmarks
-from benchmarks import compare, features, floor, precision, segmentation, table
+from benchmarks import compare, features, floor, precision, pretrained, segmentation, table
 from benchmarks.nets import build, shared_state
 from benchmarks.results import environment
 from benchmarks.watch import watch
@@ -29,6 +29,7 @@ from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.rng import make_generator
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from tests.hub import require_hub_model
 
 ROOT = Path(__file__).parents[2]
 MACHINE = {"processor": "x", "cores": 2}
@@ -253,6 +254,24 @@ def test_precisions_are_measured_beside_the_floor() -> None:
     assert row["bf16_minus_fp32"] == row["bf16_percent"] - row["fp32_percent"]
 
 
+@pytest.mark.slow
+def test_a_pretrained_backbone_is_measured_beside_plain_loops(tmp_path: Path) -> None:
+    require_hub_model(model := pretrained.MODELS[0])
+    for measure in (pretrained.measure_features, pretrained.measure_lora):
+        row = measure(model, tmp_path, turns=1, images=2)  # asserts that the work was done
+        assert row["ratio"] == [row["measured"][0] / row["reference"][0]]
+
+
+@pytest.mark.slow
+def test_a_second_run_is_measured_on_the_features_of_the_first(tmp_path: Path) -> None:
+    require_hub_model(model := pretrained.MODELS[0])
+    pretrained.write_images(tmp_path / "images", 48)
+    row = pretrained.Command(model, tmp_path / "images", tmp_path).measure_rerun()
+    assert min(row["measured"], row["reference"]) > 1
+    files = (tmp_path / "cache" / "features").glob("*/*.safetensors")
+    assert sum(len(load_file(file)["keys"]) for file in files) == 48
+
+
 # ---------------------------------------------------------------------- the tools
 
 
@@ -269,6 +288,7 @@ def test_watch_sees_output_file_memory_and_processor_time_of_a_grandchild(tmp_pa
     assert "here" in seen.output
     assert seen.started < seen.appeared < seen.ended
     assert seen.memory > 80e6
+    assert seen.resident > 80e6
     assert 0.4 < seen.cpu(seen.started, seen.ended) < 2
     assert seen.cpu(seen.started, seen.ended, lambda title: "nobody" in title) == 0
 
