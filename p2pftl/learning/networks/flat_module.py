@@ -95,7 +95,7 @@ class FlatModule:
         self.head = module.get_submodule(structure.head)
         self.tail: nn.Sequential | None = None
         self.preprocess = None if preprocess is None else preprocess.to(self.device)
-        self._select = select
+        self._select, self._trainable = select, frozenset(structure.layout.names)
         self._bind_in_place()
         self._entries = tuple(_list_entries(module, structure))
         self.statistics = frozenset(self.layout.names) & {
@@ -258,7 +258,8 @@ class FlatModule:
         chosen = frozenset(trained) & (self.parameters.keys() | self.statistics)
         for name, parameter in self.parameters.items():
             parameter.requires_grad_(name in chosen)
-        active_groups = {entry.group for entry in self._entries if entry.own & chosen}
+        trains_all = chosen >= self._trainable
+        active_groups = {entry.group for entry in self._entries if trains_all or entry.own & chosen}
         for entry in self._entries:
             if entry.fixed_mode is not None:
                 entry.module.training = entry.fixed_mode

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
@@ -72,7 +75,7 @@ class Structure:
     Attributes:
         groups: module path -> its layer group, in the order of use; empty for a network that
             sets its training mode itself
-        head: path of the module that the last layer group begins with
+        head: path of the module that the last layer group begins with, "" if it is no module
         counters: names of the integer buffers that a forward pass changes
         fixed_modes: module path -> the training mode that the network's own `train()` keeps it in
         trained: names of the tensors that are not frozen for the whole run; None for all
@@ -126,7 +129,7 @@ def trace_structure(
     trace = _trace_module(module, example, select)
     kinds = _list_kinds(module, trace.changed, trace.fixed_modes, BATCH_NORMS)
     cuts = _cut_layers(module, trace, layers)
-    positions = {name: trace.positions[name.rpartition(".")[0]] for name in kinds}
+    positions = {name: trace.tensor_positions[name] for name in kinds}
     groups = {name: bisect_right(cuts, position) for name, position in positions.items()}
     if not any(groups[name] == len(cuts) for name in trace.reached):
         raise ScenarioError(
@@ -144,29 +147,56 @@ def trace_structure(
     return Structure(
         _make_layout(module, {name: (kinds[name], groups[name]) for name in names}),
         {path: bisect_right(cuts, trace.positions[path]) for path in paths},
-        next(path for path in paths if trace.positions[path] == [0, *cuts][-1]),
+        next((path for path in paths if trace.positions[path] == [0, *cuts][-1]), ""),
         tuple(sorted(trace.changed - kinds.keys())),
         trace.fixed_modes,
     )
 
 
-def list_used_modules(module: nn.Module, run: Callable[[], object]) -> list[str]:
-    """Return the paths of the modules that `run` calls, in the order of their first use."""
+def list_used_modules(
+    module: nn.Module, run: Callable[[], object], *, with_parameters: bool = False
+) -> list[str]:
+    """Return the paths of the modules that `run` calls, in the order of their first use.
+
+    Args:
+        with_parameters: also list the parameters that are used without a call of a layer that has
+            nothing else, as in `F.linear(x, self.weight)`
+    """
     used: dict[str, None] = {}
 
     def record(path: str, *_: object) -> None:
         used.setdefault(path)
 
-    hooks = [
-        part.register_forward_pre_hook(partial(record, path))
-        for path, part in module.named_modules()
-    ]
-    try:
+    with ExitStack() as stack:
+        for path, part in module.named_modules():
+            stack.enter_context(part.register_forward_pre_hook(partial(record, path)))
+        if with_parameters:
+            stack.enter_context(_ParameterRecorder(module, used))
         run()
-    finally:
-        for hook in hooks:
-            hook.remove()
     return list(used)
+
+
+class _ParameterRecorder(TorchFunctionMode):
+    """Adds the names of parameters to `used`; see `list_used_modules`."""
+
+    def __init__(self, module: nn.Module, used: dict[str, None]) -> None:
+        super().__init__()
+        self._names = {id(parameter): name for name, parameter in module.named_parameters()}
+        self._leaves = {path for path, part in module.named_modules() if not [*part.children()]}
+        self._used = used
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if any(part.requires_grad for part in iterate_tensors(result)):  # not a look at a shape
+            for name in filter(
+                None, map(self._names.get, map(id, iterate_tensors((args, kwargs))))
+            ):
+                owner = name.rpartition(".")[0]
+                if owner not in self._used or owner not in self._leaves:
+                    self._used.setdefault(name)
+        return result
 
 
 def iterate_tensors(outputs: object) -> Iterable[Tensor]:
@@ -193,11 +223,13 @@ class _Trace:
     Attributes:
         positions: module path -> position of its first use; a module that is never called has that
             of its parent
+        tensor_positions: likewise for the names of parameters and buffers
         changed: names of the buffers that it changes
         reached: names of the parameters that get a gradient
     """
 
     positions: Mapping[str, int]
+    tensor_positions: Mapping[str, int]
     changed: frozenset[str]
     reached: frozenset[str]
     fixed_modes: Mapping[str, bool]
@@ -214,14 +246,25 @@ def _trace_module(module: nn.Module, example: Tensor, select: SelectOutputs) -> 
     losses: list[Tensor] = []
     with torch.enable_grad():
         used = list_used_modules(
-            module, lambda: losses.append(sum_outputs(select(module(example))))
+            module,
+            lambda: losses.append(sum_outputs(select(module(example)))),
+            with_parameters=True,
         )
     reached = _list_reached_parameters(module, losses[0])
     uses = {path: position for position, path in enumerate(used)}
     positions: dict[str, int] = {}
     for path, _ in module.named_modules():  # parents come first
         positions[path] = uses.get(path, positions.get(path.rpartition(".")[0], 0))
-    return _Trace(positions, _restore_buffers(module, before), reached, modes)
+    tensors = (*module.named_parameters(), *module.named_buffers())
+    tensor_positions = {
+        name: uses.get(name, positions[name.rpartition(".")[0]]) for name, _ in tensors
+    }
+    for name in tensor_positions.keys() & uses.keys():  # a layer that is used, but never called
+        owner = name.rpartition(".")[0]
+        if owner not in uses:
+            siblings = (key for key in uses if key.rpartition(".")[0] == owner)
+            positions[owner] = tensor_positions[name] = uses[next(siblings)]
+    return _Trace(positions, tensor_positions, _restore_buffers(module, before), reached, modes)
 
 
 def _list_reached_parameters(module: nn.Module, loss: Tensor) -> frozenset[str]:
@@ -281,14 +324,17 @@ def _cut_layers(module: nn.Module, trace: _Trace, layers: Sequence[str]) -> list
         return cuts[1:]
     # A module without weights of two or more dimensions, such as a norm, follows the one before.
     weights = {
-        name: positions[name.rpartition(".")[0]]
+        name: trace.tensor_positions[name]
         for name, parameter in module.named_parameters()
         if parameter.dim() > 1 and parameter.requires_grad
     }
     head = max((weights[name] for name in weights.keys() & trace.reached), default=0)
     body = sorted({position for position in weights.values() if position < head})
     count = min(len(body), MAX_GROUPS - 1)
-    return [body[group * len(body) // count] for group in range(1, count)] + [head] * bool(body)
+    # Frozen layers before the head are a group too: their statistics must not train with it.
+    has_body = body or any(0 < position < head for position in trace.tensor_positions.values())
+    cuts = [body[group * len(body) // count] for group in range(1, count)]
+    return cuts + [head] * bool(has_body)
 
 
 def _list_kinds(

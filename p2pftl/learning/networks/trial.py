@@ -35,6 +35,8 @@ def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
     """
     tail, layout = _list_tail(network), network.layout
     head_names = layout.names_in_groups(layout.depth - 1)
+    if network.head is network.module and layout.depth > 1:
+        return None
     in_tail = {id(parameter) for parameter in tail.parameters()}
     if not example.is_floating_point() or any(
         id(network.parameters.get(name)) not in in_tail for name in head_names
@@ -80,7 +82,7 @@ def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
                 hooks.enter_context(layer.register_forward_hook(_answer_extremely))
             extreme = get_answer(network(example))
         adds_up = usual.shape[1] > 1 and bool((usual.sum(1) - 1).abs().max() < 1e-5)
-        is_saturated = extreme.min() < 1e-6 and extreme.max() > 1 - 1e-6
+        is_saturated = extreme.min() < 0.02 and extreme.max() > 0.98  # it may be clamped
         is_bounded = all(bool(part.min() >= 0 and part.max() <= 1) for part in (usual, extreme))
         found |= is_bounded and bool(adds_up or is_saturated)
     network.load(vector)

@@ -229,7 +229,9 @@ def test_a_model_of_the_hub_gives_what_its_library_gives(
     if name.startswith("timm/"):
         import timm
 
-        expected = timm.create_model(name, pretrained=True, num_classes=0).eval()(inputs)
+        expected = timm.create_model(f"hf-hub:{name}", pretrained=True, num_classes=0).eval()(
+            inputs
+        )
     else:
         from transformers import AutoModel
 

@@ -29,6 +29,9 @@ ENDINGS: dict[str, Any] = {
     "sigmoid": lambda net, x: net.head(x).sigmoid(),
     "in evaluation": lambda net, x: net.head(x) if net.training else net.head(x).softmax(1),
     "functional": lambda net, x: nn.functional.linear(x, net.head.weight).softmax(1),
+    "clamped": lambda net, x: net.head(x).sigmoid().clamp(1e-4, 1 - 1e-4),
+    "uncalled": lambda net, x: nn.functional.linear(x, net.head.weight, net.head.bias),
+    "cosine": lambda net, x: x @ nn.functional.normalize(net.centres).T,
     "detached": lambda net, x: net.head(x).detach(),
     "projection": lambda net, x: {"logits": net.head(x), "embedding": net.projection(x)},
 }
@@ -39,6 +42,7 @@ class Net(nn.Module):
         super().__init__()
         self.body = nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.Dropout())
         self.head, self.projection = nn.Linear(4, classes), nn.Linear(4, 5)
+        self.centres = nn.Parameter(torch.randn(classes, 4))
         self.ending, self.fixed = ending, fixed
 
     def train(self, mode: bool = True) -> Net:
@@ -60,6 +64,12 @@ class Timm(nn.Module):
         return self.inner(images).flatten(1)
 
 
+def freeze_body(classes: int) -> nn.Module:
+    layers = nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.AdaptiveAvgPool2d(1), nn.Flatten()
+    body = nn.Sequential(*layers).requires_grad_(False)
+    return nn.Sequential(body, nn.Dropout(), nn.Linear(4, classes))
+
+
 def name(network: str = "Net", own: Any = None, **arguments: Any) -> CustomModelSpec:
     use = f"{__name__}:{network}"
     return CustomModelSpec(use, arguments=json.dumps(arguments), image_size=32, **own or {})
@@ -72,7 +82,7 @@ def list_changed(model: FlatModule, transfer: Transfer) -> set[str]:
     return {key for key, t in model.module.state_dict().items() if not t.equal(before[key])}
 
 
-@pytest.mark.parametrize("ending", ["softmax", "sigmoid", "in evaluation", "functional"])
+@pytest.mark.parametrize("ending", ["softmax", "sigmoid", "clamped", "in evaluation", "functional"])
 def test_probabilities_are_refused_where_the_task_needs_logits(ending: str) -> None:
     spec = name(ending=ending)
     with pytest.raises(ScenarioError, match="probabilities") as caught:
@@ -88,9 +98,25 @@ def test_logits_are_not_taken_for_probabilities(ending: str) -> None:
     assert "head.weight" in list_changed(build_model(name(ending=ending), 2, 0), Head())
 
 
-def test_the_head_is_the_layer_that_gives_the_scores() -> None:
-    model = build_model(name(own={"output": "logits"}, ending="projection"), 2, 0)
-    assert list_changed(model, Head()) == {"head.weight", "head.bias"}
+@pytest.mark.parametrize(
+    ("spec", "expected"),
+    [
+        (name(own={"output": "logits"}, ending="projection"), {"head.weight", "head.bias"}),
+        (name(ending="uncalled"), {"head.weight", "head.bias"}),
+        (name(ending="cosine"), {"centres"}),
+        (name("freeze_body"), {"2.weight", "2.bias"}),
+    ],
+)
+def test_the_head_is_what_gives_the_scores(spec: CustomModelSpec, expected: set[str]) -> None:
+    assert list_changed(build_model(spec, 2, 0), Head()) == expected
+
+
+def test_a_frozen_body_runs_in_training_mode_where_everything_is_trained() -> None:
+    model = build_model(name("freeze_body"), 2, 0)
+    assert "0.1.running_var" in list_changed(model, Full())  # as in a plain loop
+    model.set_trainable(model.layout.names)
+    assert model.module.get_submodule("1").training
+    assert model.nearest_cut(1) == 1
 
 
 @pytest.mark.parametrize(
