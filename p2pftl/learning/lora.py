@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from annotated_types import Ge, Gt, Interval, Lt
 
@@ -52,7 +52,6 @@ class Lora(PartialTransfer):
     def add_layers(self, module: nn.Module, layout: ParameterLayout, example: Tensor) -> bool:
         require_extra("pretrained", "transfer: lora", code=codes.USER_CODE_NOT_LOADED)
         import peft
-        import torch
 
         targets, alpha = self._choose_targets(module, layout, example), self.alpha or 2 * self.rank
         trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
@@ -65,10 +64,9 @@ class Lora(PartialTransfer):
         peft.inject_adapter_in_model(config, module)
         for parameter in trainable:  # peft froze them; `select` decides that
             parameter.requires_grad_()
-        for path in targets:  # so that a saved model can be merged without peft
-            module.get_submodule(path).register_buffer(
-                LORA_SCALE, torch.tensor([alpha / self.rank])
-            )
+        for path in targets:
+            _complete_layer(module.get_submodule(path), alpha / self.rank)
+        _check_updates(module, targets, example)
         return True
 
     def _choose_targets(
@@ -116,6 +114,54 @@ def _list_adaptable_layers(
     module.eval()
     with torch.no_grad():
         return list(filter(is_adaptable, list_used_modules(module, lambda: module(example))))
+
+
+def _complete_layer(layer: Any, scale: float) -> None:
+    """Let a layer that peft has wrapped stand for the original wherever a network uses it."""
+    import torch
+
+    layer.register_buffer(LORA_SCALE, torch.tensor([scale]))  # a saved model merges without peft
+    for name in ("kernel_size", "stride", "padding", "dilation"):  # read to pad by hand
+        if hasattr(layer.base_layer, name) and not hasattr(layer, name):
+            setattr(layer, name, getattr(layer.base_layer, name))
+    # The fast path of nn.TransformerEncoderLayer would read the frozen weight, unless it has hooks.
+    layer.register_forward_pre_hook(lambda *_: None)
+
+
+def _check_updates(module: nn.Module, targets: Sequence[str], example: Tensor) -> None:
+    """Raise E118 unless the network answers with updates as it does when they are merged."""
+    import torch
+
+    from p2pftl.learning.networks.structure import iterate_tensors
+    from p2pftl.learning.networks.trial import draw_noise
+
+    layers: list[Any] = [module.get_submodule(path) for path in targets]
+    updates = [layer.lora_B["default"].weight for layer in layers]
+    weights = [layer.base_layer.weight.data for layer in layers]
+    inputs = draw_noise(example[:1]) if example.is_floating_point() else example
+
+    def answer() -> Tensor:
+        with torch.random.fork_rng(devices=[]):
+            return torch.cat([part.flatten() for part in iterate_tensors(module.eval()(inputs))])
+
+    with torch.no_grad():
+        try:
+            plain = answer()
+            for update in updates:
+                update.copy_(0.01 * (draw_noise(update) - 0.5))
+            adapted = answer()
+            for layer, weight, update in zip(layers, weights, updates, strict=True):
+                layer.base_layer.weight.data = weight + layer.get_delta_weight("default")
+                update.zero_()
+            merged = answer()
+        except (AttributeError, TypeError) as error:
+            problem = f"the network fails with LoRA in its layers: {error}"
+            raise _make_error(problem, "name other layers in targets") from None
+    for layer, weight in zip(layers, weights, strict=True):
+        layer.base_layer.weight.data = weight
+    if (adapted - merged).norm() > 0.1 * (merged - plain).norm() + 1e-4 * plain.norm():
+        problem = "the network uses the weight of an adapted layer without calling it"
+        raise _make_error(problem, "name the other layers in targets")
 
 
 def _make_error(problem: str, fix: str) -> ScenarioError:

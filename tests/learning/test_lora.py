@@ -28,15 +28,17 @@ IMAGES = torch.from_numpy(COHORT.images())
 class Attention(nn.Module):
     """Has linear layers that are never called as modules, and two with tied weights."""
 
-    def __init__(self, classes: int) -> None:
+    def __init__(self, classes: int, twice: bool = False) -> None:
         super().__init__()
         self.first, self.a, self.b = nn.Linear(32, 8), nn.Linear(8, 8), nn.Linear(8, 8)
         self.b.weight = self.a.weight
         self.attention, self.mix = nn.MultiheadAttention(8, 2, batch_first=True), nn.Linear(8, 8)
-        self.head = nn.Linear(8, classes)
+        self.encoder = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True)
+        self.head, self.twice = nn.Linear(8, classes), twice
 
     def forward(self, images: torch.Tensor) -> Any:
         rows = self.b(self.a(self.first(images[:, 0])))
+        rows = self.encoder(rows) + self.twice * rows @ self.mix.weight
         return self.head(self.mix(self.attention(rows, rows, rows)[0]).mean(1))
 
 
@@ -66,7 +68,14 @@ def test_it_trains_only_its_updates_and_they_merge_into_the_weights(
     assert all(map(torch.equal, frozen.values(), model.list_constants().values()))
     merged = merge_lora(after | {name: tensor.numpy() for name, tensor in frozen.items()})
     plain.load(plain.layout.flatten(merged))
-    torch.testing.assert_close(plain(IMAGES), model(IMAGES), atol=1e-4, rtol=1e-4)
+    with torch.no_grad():  # as in scoring, where torch may take a fast path
+        torch.testing.assert_close(plain(IMAGES), model(IMAGES), atol=1e-4, rtol=1e-4)
+
+
+def test_a_layer_whose_weight_is_also_used_directly_is_refused() -> None:
+    spec = CustomModelSpec(f"{__name__}:Attention", arguments='{"twice": true}', image_size=32)
+    with pytest.raises(ScenarioError, match="without calling"):
+        build_model(spec, 2, 1, trainable=Trainable(Lora()))
 
 
 def test_targets_choose_the_layers_by_the_end_of_their_name(tmp_path: Path) -> None:
