@@ -59,14 +59,19 @@ class CachedFeatures:
     Args:
         folder: where the input of the head is kept for later runs while the body has its present
             values; None for nowhere
+        code: identifies the code and the settings that build the network
     """
 
     def __init__(
-        self, network: FlatModule, settings: FeatureCache, folder: Path | None = None
+        self,
+        network: FlatModule,
+        settings: FeatureCache,
+        folder: Path | None = None,
+        code: str = "",
     ) -> None:
         self.network, self.stats = network, CacheStats()
         self.memory = MemoryStore(round(settings.memory * _MEGABYTE) * settings.cache, self.stats)
-        self._folder = folder
+        self._folder, self._code = folder, code
         self._frozen: dict[int, tuple[Ranges, Vector, bytes]] = {}
         self._image_keys: dict[Hashable, list[bytes]] = {}
         self._probes: dict[Hashable, Tensor] = {}
@@ -111,12 +116,12 @@ class CachedFeatures:
         if self._folder is None or (layers.depth, layers.values) != self._initial:
             return None
         if shape not in self._disks:
-            # The answer to noise changes with the code, the preprocessing and the processor.
+            # The answer to noise shows what `code` cannot: other libraries, another processor.
             with torch.no_grad():
                 noise = draw_noise(torch.empty(1, *shape))
                 probe = self.network.forward_until(noise, layers.depth).float().cpu()
             self._probes.setdefault((layers.depth, shape), probe[0])
-            facts = f"{shape} {self.network.compute} {torch.__version__}".encode()
+            facts = f"{shape} {self.network.compute} {torch.__version__} {self._code}".encode()
             parts = (self.network.constants_digest, layers.values, probe.numpy().tobytes(), facts)
             name = hashlib.sha256(b"".join(parts)).hexdigest()[:32]
             self._disks[shape] = DiskStore(self._folder / name)

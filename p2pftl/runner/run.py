@@ -344,6 +344,7 @@ class _ScenarioRun:
             logs.close()
         except P2pftlError as error:
             outcome.notes.append(str(error))
+        outcome.notes += filter(None, [describe_feature_folder(plan.scenario, plan.layout)])
         if not (self.scenario.local_baseline and outcome.ran_to_end):
             return outcome, None
         self.view.show_status("running the local-only baseline")

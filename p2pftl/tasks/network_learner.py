@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, fields
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -13,12 +13,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pftl import codes
+from p2pftl import __version__, codes
 from p2pftl.errors import P2pftlError, ScenarioError
 from p2pftl.learning.config import (
     Compute,
     CustomModelSpec,
     FeatureCache,
+    ModelSpec,
     PretrainedSpec,
     Recipe,
     find_feature_folder,
@@ -38,7 +39,7 @@ from p2pftl.learning.training_loop import TrainingKey, count_frozen_groups, use_
 from p2pftl.metrics import ImageMetric, compute_metrics
 from p2pftl.optional import suggest_install
 from p2pftl.params import Vector
-from p2pftl.policy_files import MAX_ERROR_LENGTH, locate_error
+from p2pftl.policy_files import MAX_ERROR_LENGTH, get_policy_file, locate_error
 from p2pftl.rng import derive_seed
 from p2pftl.tasks.interfaces import DataShape, NetworkPolicy, TwinSetup, join_names
 from p2pftl.tasks.local_task import LocalTask
@@ -103,6 +104,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
         setup.knowledge, ParameterExtension
     )
     folder = find_feature_folder(setup.data.model, setup.feature_cache)
+    code = _identify_code(policy, setup.data.model)
     return {
         "name": setup.name,
         "model": model,
@@ -113,7 +115,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
         "seed": setup.seed,
         "policy": policy,
         "features": setup.make_once(
-            "features", lambda: CachedFeatures(model, setup.feature_cache, folder)
+            "features", lambda: CachedFeatures(model, setup.feature_cache, folder, code)
         ),
         "knowledge": setup.knowledge,
         "peer_model": (
@@ -125,6 +127,15 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
         "preview_path": setup.preview_path,
         "last_round": setup.last_round,
     }
+
+
+def _identify_code(policy: NetworkPolicy, model: ModelSpec) -> str:
+    """Return all that builds a network, except for its weights and the places of files."""
+    files = getattr(model, "file", None), get_policy_file(type(policy).__module__)
+    ignored = ("weights", "head", "sha256", "file", "config_file", "config_sha256", "revision")
+    names = (item.name for item in fields(model) if item.compare and item.name not in ignored)
+    settings = [getattr(model, name) for name in names]
+    return repr([__version__, settings, [file.sha256 for file in files if file]])
 
 
 @dataclass(frozen=True)

@@ -119,12 +119,37 @@ def test_other_seeds_and_methods_use_the_features_on_disk(folder: Path) -> None:
     first = run(folder, "first")
     files = {*folder.glob("cache/features/*/*")}
     assert files
+    assert str(folder / "cache/features") in first.out.replace("\n", "")
     assert run(folder, "second").digest == first.digest
     run(folder, "third", seed=2, method="fedavg", knowledge="lda")
     assert {*folder.glob("cache/features/*/*")} == files
     shutil.rmtree(folder / "cache")
     assert run(folder, "fourth", feature_cache={"disk": False}).parameters == first.parameters
     assert not (folder / "cache").exists()
+
+
+NETWORK = """
+from torch import nn
+
+class Net(nn.Module):
+    def __init__(self, classes):
+        super().__init__()
+        self.body, self.head = nn.Conv2d(1, 4, 3), nn.Linear(4, classes)
+
+    def forward(self, images):
+        return self.head(self.body(images).relu().mean((2, 3)))
+"""
+
+
+def test_changed_code_does_not_meet_old_features(folder: Path) -> None:
+    (folder / "own.py").write_text(NETWORK)
+    first = run(folder, "first", model="own:Net")
+    # A change that does nothing to uniform noise, whose standard deviation is 0.8 here
+    changed = "self.body(images * (1 + (images.std((2, 3), keepdim=True) - 0.82).abs().gt(0.06)))"
+    (folder / "own.py").write_text(NETWORK.replace("self.body(images)", changed))
+    second = run(folder, "second", model="own:Net")
+    third = run(folder, "third", model="own:Net", feature_cache={"disk": False})
+    assert first.parameters != second.parameters == third.parameters
 
 
 @pytest.mark.slow
