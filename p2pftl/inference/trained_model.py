@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 NETWORK_PACKAGES = ("torchvision.models", "monai.networks.nets")  # they only build networks
+_NETWORKS_THAT_FETCH = ("Transchex", "MultiModal", "get_model")
 
 
 @dataclass(frozen=True)
@@ -150,9 +153,8 @@ def load_model(
         task, model = read_architecture(card, size, card["input"]["slices"] or 0, folder)
     except P2pftlError as error:
         raise type(error)(error.code, error.problem, where=str(path), fix=error.fix) from None
-    is_installed = isinstance(model, CustomModelSpec) and model.file is None
     trust = trust or model.backbone == GIVEN_NETWORK  # it calls only what the user has passed
-    if is_installed and not trust and model.backbone.partition(":")[0] not in NETWORK_PACKAGES:
+    if isinstance(model, CustomModelSpec) and not trust and _needs_trust(model):
         problem = f"it would call {model.backbone} with arguments of its choice"
         fix = "if you trust who made it, add --trust (in Python: trust=True)"
         raise UsageError(codes.USER_CODE_NOT_LOADED, problem, where=str(path), fix=fix)
@@ -160,6 +162,17 @@ def load_model(
     loaded = TrainedModel(path, card, task, DataShape(tuple(card["classes"]), size, model), tensors)
     _check_answers(loaded)
     return loaded
+
+
+def _needs_trust(model: CustomModelSpec) -> bool:
+    """Return whether building a network of a package might run, fetch or read anything."""
+    package, _, name = model.backbone.partition(":")
+    texts = (text for _, text in iterate_texts(json.loads(model.arguments)))
+    return model.file is None and (
+        package not in NETWORK_PACKAGES
+        or name in _NETWORKS_THAT_FETCH
+        or any(re.search(r"[/:.\\]", text) for text in texts)  # a path or an address
+    )
 
 
 def _check_answers(model: TrainedModel) -> None:

@@ -133,6 +133,8 @@ class CustomModelSpec(ModelSpec):
         arguments: arguments of the class or function, as a JSON object; not a key of the file,
             which has them beside the other keys
         file: Python file that defines it, null for an installed package; not a key of the file
+        is_saved: whether a model file holds its weights, so that a package must fetch none; not a
+            key of the file
     """
 
     backbone: str = field(default="", metadata={"key": False})  # type: ignore[assignment]
@@ -144,6 +146,7 @@ class CustomModelSpec(ModelSpec):
     output: str | int | None = None
     arguments: str = field(default="{}", metadata={"key": False})
     file: NetworkFile | None = field(default=None, metadata={"key": False})
+    is_saved: bool = field(default=False, metadata={"key": False})
 
     def __post_init__(self) -> None:
         _check_normalisation(self.mean, self.std)

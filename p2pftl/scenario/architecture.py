@@ -10,6 +10,8 @@ from typing import Annotated, Any
 
 from pydantic import ValidationError
 
+from p2pftl import codes
+from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.scenario.model_section import ModelSection
 from p2pftl.scenario.parsing.dataclass_forms import Policy, fill_form
@@ -51,12 +53,12 @@ def _detach_from_weights(model: ModelSpec, card: Mapping[str, Any]) -> ModelSpec
     """Return the model as it is built for a file that holds its weights: nothing is fetched."""
     model = replace(model, weights=None, head=False)
     if isinstance(model, PretrainedSpec):
+        if not (model.size and model.mean and model.std):
+            problem = "its card has no size, mean or std of its backbone"
+            raise ScenarioError(codes.DAMAGED_STATE, problem, fix="copy it again")
         return replace(model, architecture=json.dumps(card.get("architecture") or {}))
     if isinstance(model, CustomModelSpec):
-        arguments = json.loads(model.arguments)
-        if model.file is None and arguments.get("pretrained") is True:
-            arguments["pretrained"] = False
         # Without its weights a network of timm may name another normalisation.
         mean, std = (tuple(card["input"].get(key) or ()) or None for key in ("mean", "std"))
-        return replace(model, arguments=json.dumps(arguments), mean=mean, std=std)
+        return replace(model, is_saved=True, mean=mean, std=std)
     return model

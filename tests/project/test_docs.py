@@ -456,7 +456,7 @@ SECTIONS = {
     ),
     "Any other network": (
         CustomModelSpec,
-        {"backbone", "adapters", "embedding", "arguments", "file"} | SHARED_FIELDS,
+        {"backbone", "adapters", "embedding", "arguments", "file", "is_saved"} | SHARED_FIELDS,
     ),
     "source": (SourceTask, set()),
     "Keys of detection": (DetectorSpec, set()),

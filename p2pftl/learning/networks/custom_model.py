@@ -47,6 +47,8 @@ def build_custom_module(spec: CustomModelSpec, classes: int) -> nn.Module:
         wanted = CLASSES_ARGUMENTS[0]
     if wanted is not None and not set(CLASSES_ARGUMENTS) & arguments.keys():
         arguments[wanted] = classes
+    if spec.is_saved and spec.file is None and "pretrained" in {*parameters, *arguments}:
+        arguments["pretrained"] = False
     try:
         signature.bind(**arguments)
     except TypeError as error:

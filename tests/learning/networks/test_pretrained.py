@@ -177,8 +177,9 @@ def test_a_configuration_cannot_make_transformers_run_code(tmp_path: Path) -> No
     config = json.loads(file.read_text()) | remote | {"auto_map": {"AutoModel": "evil.Model"}}
     file.write_text(json.dumps(config))
     assert torch.equal(embed(hub.pin_folder(tmp_path)), expected)
-    for kind in ("evil", "timm_backbone", "bert"):
-        file.write_text(json.dumps(config | {"model_type": kind}))
+    inner = {"vision_config": {"model_type": "timm_wrapper", "architecture": "hf-hub:a/b"}}
+    for kind in ("evil", "timm_backbone", "bert", "llava", "clip"):
+        file.write_text(json.dumps(config | {"model_type": kind} | (inner if "l" in kind else {})))
         assert refusal(hub.pin_folder(tmp_path)).code == codes.INVALID_WEIGHTS
 
 

@@ -10,12 +10,14 @@ from typing import Any
 import pytest
 import torch
 import yaml
+from safetensors.numpy import save
 from safetensors.torch import load_file
 
 from p2pftl import codes
 from p2pftl.errors import P2pftlError
 from p2pftl.inference.export import export_model
 from p2pftl.inference.trained_model import load_model
+from p2pftl.learning.networks.model_file import encode_card, read_model_file
 from p2pftl.live.live_scenario import load_values
 from tests import hub
 from tests.live import nodes
@@ -113,6 +115,24 @@ def test_a_twins_file_says_what_it_lacks_and_takes_no_other_backbone(folder: Pat
     with pytest.raises(P2pftlError) as caught:
         load_model(file)
     assert caught.value.code == codes.DAMAGED_STATE
+
+
+@pytest.mark.slow
+def test_a_model_file_cannot_make_monai_download(folder: Path, monkeypatch: Any) -> None:
+    pytest.importorskip("monai")
+    monkeypatch.setattr("socket.socket.connect", lambda *_: pytest.fail("a download"))
+    card, tensors = read_model_file(
+        run(folder, transfer="full").folder / "models/ct-01.safetensors"
+    )
+    for model, code in (
+        ({"use": "monai.networks.nets:HoVerNet", "pretrained_url": "http://a/b"}, "E139"),
+        ({"use": "monai.networks.nets:EfficientNetBN", "model_name": "efficientnet-b0"}, "E502"),
+    ):
+        file = folder / "evil.safetensors"
+        file.write_bytes(save(tensors, encode_card(card | {"model": model}, tensors)))
+        with pytest.raises(P2pftlError) as caught:
+            load_model(file)
+        assert caught.value.code == code
 
 
 def test_other_seeds_and_methods_use_the_features_on_disk(folder: Path) -> None:

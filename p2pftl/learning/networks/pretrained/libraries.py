@@ -26,6 +26,7 @@ Weights = Mapping[str, Tensor] | None
 
 _TIMM_LOADERS = ("pretrained", "checkpoint", "cache_dir", "features_only", "scriptable", "device")
 _TRANSFORMERS_LOADERS = ("_", "auto_map", "custom_", "quantization", "torch_dtype", "dtype")
+_OTHER_ENCODERS = ("vit_mae", "clip_vision_model", "siglip_vision_model", "dinov3_vit")
 _WITH_AUXILIARY_HEADS = ("googlenet", "inception_v3")
 
 
@@ -109,8 +110,16 @@ def _build_transformers(
     if kind not in transformers.CONFIG_MAPPING:
         problem = f"transformers has no architecture {kind}, and remote code is never run"
         raise _make_error(problem, "upgrade transformers, or name its class as FILE:NAME")
-    if kind.startswith("timm") or values.keys() & {"backbone", "backbone_config", "decoder"}:
-        raise _make_error(f"{kind} is no plain image encoder", "name its backbone instead")
+    # Some configurations fetch another model as they are created, so only known ones are.
+    lists = (
+        transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING,
+        transformers.MODEL_FOR_BACKBONE_MAPPING,
+    )
+    is_encoder = kind in _OTHER_ENCODERS or any(
+        transformers.CONFIG_MAPPING[kind] in part for part in lists
+    )
+    if not is_encoder or _names_other_model({"model_type": kind, **values}):
+        raise _make_error(f"{kind} is no plain image encoder", "name an image backbone")
     with _silence_transformers():
         config = transformers.AutoConfig.for_model(kind, **values)
         config = getattr(config, "vision_config", config)  # CLIP, SigLIP
@@ -154,6 +163,15 @@ def _load_transformers_model(cls: Any, config: Any, weights: Weights) -> nn.Modu
         problem = f"its weights lack, or have unusable, {shorten_names(sorted(wrong))}"
         raise _make_error(problem, "use the weights that belong to its configuration")
     return module  # type: ignore[no-any-return]
+
+
+def _names_other_model(values: Mapping[str, Any]) -> bool:
+    """Return whether a configuration, or one inside it, stands for a model of another library."""
+    return (
+        str(values.get("model_type")).startswith("timm")
+        or bool(values.keys() & {"backbone", "backbone_config", "decoder"})
+        or any(isinstance(part, dict) and _names_other_model(part) for part in values.values())
+    )
 
 
 def _drop_loader_settings(values: Mapping[str, Any]) -> dict[str, Any]:
