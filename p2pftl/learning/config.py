@@ -177,6 +177,8 @@ class PretrainedSpec(ModelSpec):
             the backbone's own output
         revision: branch, tag or commit on the hub; a run writes the commit into its scenario
         config_file: config.json to take instead of the hub's
+        config_sha256: hash of the settings in config.json; others are refused. A run writes it into
+            its scenario
         size: side in pixels to which images are resized; null: that of the model's configuration
         mean: mean per input channel, from 0 to 1; null: that of the model's configuration
         std: standard deviation per input channel; null: that of the model's configuration
@@ -190,6 +192,7 @@ class PretrainedSpec(ModelSpec):
     embedding: Embedding = "all"
     revision: str | None = None
     config_file: str | None = None
+    config_sha256: str | None = None
     size: Annotated[int, Interval(ge=16, le=2048)] | None = None
     mean: tuple[float, ...] | None = None
     std: tuple[Annotated[float, Gt(0)], ...] | None = None

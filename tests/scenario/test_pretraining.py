@@ -83,6 +83,10 @@ def test_a_folder_or_its_file_needs_no_hub(tmp_path: Path, downloads: list[str],
     (resolved := tmp_path / "resolved.yaml").write_text(dump_scenario(scenario))
     assert pin_scenario(load_scenario(resolved)) == scenario
     assert len(compile_plan(scenario).facts()["model"]["notes"]) == 1  # images are enlarged
+    config = tmp_path / "tiny/config.json"
+    config.write_text(config.read_text().replace("{", '{"global_pool": "max", ', 1))
+    with pytest.raises(P2pftlError, match="pinned"):
+        pin_scenario(load_scenario(resolved))
 
 
 @pytest.mark.parametrize(

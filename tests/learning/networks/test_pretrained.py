@@ -20,6 +20,7 @@ from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.pretrained.blocks import has_channels_last, is_channels_first
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.transfer import Head, LastBlocks, Trainable
 from tests import hub
@@ -52,7 +53,10 @@ def refusal(spec: PretrainedSpec) -> ScenarioError:
     return caught.value
 
 
-@pytest.mark.parametrize("architecture", ["test_resnet", "test_vit"])
+@pytest.mark.parametrize(
+    "architecture",
+    keep_fast(["test_resnet", "test_vit", "caformer_s18"], "test_resnet", "test_vit"),
+)
 def test_the_last_embedding_is_that_of_timm(tmp_path: Path, architecture: str) -> None:
     plain = hub.save_timm_model(tmp_path / "m", architecture)
     expected = plain.forward_head(plain.forward_features(normalise(IMAGES)), pre_logits=True)
@@ -73,6 +77,28 @@ def test_the_head_sees_four_blocks_and_the_class_token_of_a_transformer(tmp_path
     outputs = plain(normalise(IMAGES), output_hidden_states=True)
     tokens = [torch.layer_norm(outputs.hidden_states[k], (16,)).mean(1) for k in (2, 4, 6, 8)]
     assert_close(embed(spec), torch.cat([*map(scale, (*tokens, outputs.pooler_output))], 1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["ViT", "EfficientNet", "MobileViT"])
+def test_the_normalisation_is_that_of_the_image_processor(tmp_path: Path, name: str) -> None:
+    import transformers
+
+    hub.save_transformers_model(tmp_path)
+    processor = getattr(transformers, f"{name}ImageProcessor")()
+    processor.save_pretrained(tmp_path)
+    spec, grey = hub.pin_folder(tmp_path), np.full((300, 300, 3), 204, np.uint8)
+    expected = processor(grey, return_tensors="pt")["pixel_values"]
+    assert (spec.mean and spec.std and spec.size) == expected.shape[-1]
+    found = (0.8 - torch.tensor(spec.mean)) / torch.tensor(spec.std)
+    assert_close(found.expand(3), expected[0, :, 9, 9])
+
+
+@pytest.mark.parametrize(("side", "channels"), [(8, 8), (8, 5)])
+def test_the_axis_of_the_channels_follows_the_backbone(side: int, channels: int) -> None:
+    last, first = torch.Size((1, side, side, channels)), torch.Size((1, channels, side, side))
+    assert not is_channels_first(last, has_channels_last([last, torch.Size((1, 4, 4, 16))]))
+    assert is_channels_first(first, has_channels_last([first, torch.Size((1, 16, 4, 4))]))
 
 
 def test_a_transformer_takes_images_of_another_size(tmp_path: Path) -> None:

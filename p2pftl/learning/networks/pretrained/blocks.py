@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 from torch import nn
@@ -59,13 +59,24 @@ def choose_levels(shapes: Sequence[torch.Size]) -> list[int]:
 
 
 def count_positions(shape: torch.Size) -> int:
-    """Return the pixels or tokens of features of a square image, [B, C, H, W] or [B, ..., C]."""
-    return shape[2:].numel() if is_channels_first(shape) else shape[1:-1].numel()
+    """Return the pixels or tokens of features of a square image; axis 2 is a side in either order."""
+    return shape[2] ** 2 if len(shape) == 4 else shape[1]
 
 
-def is_channels_first(shape: torch.Size) -> bool:
-    """Return whether features of a square image are [B, C, H, W], not [B, H, W, C] or tokens."""
-    return len(shape) == 4 and bool(shape[2] == shape[3])
+def has_channels_last(shapes: Iterable[torch.Size]) -> bool:
+    """Return whether a backbone's features of a square image are [B, H, W, C], as those of Swin."""
+    return any(len(shape) == 4 and shape[2] != shape[3] for shape in shapes)
+
+
+def is_channels_first(shape: torch.Size, prefers_last: bool) -> bool:
+    """Return whether features of a square image are [B, C, H, W], not [B, H, W, C] or tokens.
+
+    Args:
+        prefers_last: the order to assume if there are as many channels as rows
+    """
+    if len(shape) != 4:
+        return False
+    return bool(shape[2] == shape[3]) and not (prefers_last and shape[1] == shape[2])
 
 
 def _iterate_blocks(module: nn.Module, path: str) -> Iterator[str]:

@@ -94,11 +94,21 @@ def _read_files(spec: PretrainedSpec) -> PretrainedSpec:
     if spec.config_file is None:  # from here on a commit, because a branch may move
         spec = replace(spec, revision=file.parent.name)
     config = {key: part for key, part in _read_json(spec, file).items() if key not in _UNUSED_KEYS}
-    spec = _read_input(replace(spec, architecture=json.dumps(config)), config, file)
+    spec = _read_input(_pin_architecture(spec, config), config, file)
     if spec.weights is not None:
         return replace(spec, hub_files=(str(file),))
     weights = _fetch(spec, WEIGHTS)
     return replace(spec, revision=Path(weights).parent.name, hub_files=(str(file), weights))
+
+
+def _pin_architecture(spec: PretrainedSpec, config: Mapping[str, Any]) -> PretrainedSpec:
+    """Return `spec` with its configuration; the same weights can fit another one."""
+    text = json.dumps(config)
+    found = hashlib.sha256(text.encode()).hexdigest()
+    if spec.config_sha256 not in (None, found):
+        fix = "restore it; to use another, remove model.config_sha256"
+        raise _make_error(spec, f"its {CONFIG} is not the pinned one", fix)
+    return replace(spec, architecture=text, config_sha256=found)
 
 
 def _read_input(spec: PretrainedSpec, config: Mapping[str, Any], file: Path) -> PretrainedSpec:
@@ -117,9 +127,26 @@ def _read_input(spec: PretrainedSpec, config: Mapping[str, Any], file: Path) -> 
     crop = preset.get("crop_size") if preset.get("do_center_crop", True) else None
     sizes = (crop, preset.get("size"), config.get("image_size"))
     size = next(filter(None, (_find_number(part, 0) for part in sizes)), None)
+    return _fill_input(spec, size, *_read_normalisation(preset))
+
+
+def _read_normalisation(preset: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Return mean and std for images from 0 to 1 that do what an image processor does."""
+    mean, std = preset.get("image_mean"), preset.get("image_std")
     if not preset.get("do_normalize", True):
-        return _fill_input(spec, size, [0.0], [1.0])
-    return _fill_input(spec, size, preset.get("image_mean"), preset.get("image_std"))
+        mean, std = [0.0], [1.0]
+    try:
+        scale = 255 * (
+            preset.get("rescale_factor", 1 / 255) if preset.get("do_rescale", True) else 1
+        )
+        offset = bool(preset.get("rescale_offset"))
+        power = 2 if preset.get("include_top") else 1  # EfficientNet divides by it twice
+        return (
+            [round((value + offset) / scale, 7) for value in mean or ()],
+            [round(value**power / scale, 7) for value in std or ()],
+        )
+    except (TypeError, ZeroDivisionError):
+        return None, None
 
 
 def _find_number(value: Any, index: int) -> int | None:

@@ -92,9 +92,9 @@ def _build_timm(spec: PretrainedSpec, config: Mapping[str, Any], weights: Weight
     arguments |= {"num_classes": 0, "in_chans": channels, "pretrained_cfg_overlay": overlay}
     module: Any = timm.create_model(name, **arguments)
     classifier = module.pretrained_cfg["classifier"]
-    _load_weights(
-        module, weights, (classifier,) if isinstance(classifier, str) else classifier, spec
-    )
+    paths = (classifier,) if isinstance(classifier, str) else classifier
+    # Without classes a head may lose more than its last layer.
+    _load_weights(module, weights, tuple(path.partition(".")[0] for path in paths), spec)
     if spec.size != side and hasattr(module, "set_input_size"):
         module.set_input_size(img_size=(spec.size, spec.size))  # resamples position embeddings
     return Backbone(module)
@@ -133,12 +133,20 @@ def _build_transformers(
     is_resized = can_resize and getattr(config, "image_size", spec.size) != spec.size
     options = {"interpolate_pos_encoding": True} if is_resized else {}
 
+    has_class_token = any("cls" in name or "class" in name for name, _ in module.named_parameters())
+
     def embed(module: nn.Module, images: Tensor) -> Tensor:
-        outputs = module(pixel_values=images, return_dict=True, **options)
+        inputs = {"pixel_values": images}
+        if hasattr(config, "mask_ratio"):  # or it shuffles the patches, which changes the last bits
+            count = (images.shape[-1] // config.patch_size) ** 2
+            inputs["noise"] = torch.arange(count).to(images).expand(images.shape[0], -1)
+        outputs = module(**inputs, return_dict=True, **options)
         if (pooled := outputs.get("pooler_output")) is not None:
             return pooled.flatten(1)  # type: ignore[no-any-return]
         hidden: Tensor = outputs["last_hidden_state"]
-        return hidden[:, 0] if hidden.dim() == 3 else hidden.mean((2, 3))
+        if hidden.dim() == 4:
+            return hidden.mean((2, 3))
+        return hidden[:, 0] if has_class_token else hidden.mean(1)
 
     return Backbone(module, embed)
 

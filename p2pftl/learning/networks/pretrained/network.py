@@ -16,11 +16,13 @@ from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.backbones import HEAD_STD
 from p2pftl.learning.networks.inputs import Normalise
+from p2pftl.learning.networks.model_file import read_card
 from p2pftl.learning.networks.multilevel_head import summarize_features
 from p2pftl.learning.networks.pretrained.blocks import (
     choose_levels,
     find_blocks,
     group_modules,
+    has_channels_last,
     is_channels_first,
 )
 from p2pftl.learning.networks.pretrained.libraries import Backbone, build_library_backbone
@@ -50,7 +52,10 @@ def build_pretrained_network(spec: PretrainedSpec, outputs: int) -> tuple[Pretra
         weights = read_weights_file(Path(spec.checkpoint), where)
     elif spec.checkpoint is not None:
         weights = download_torchvision_weights(spec, where)
-    is_ours = spec.weights is not None and any(n.startswith("backbone.") for n in weights or ())
+    is_ours = spec.weights is not None and (
+        read_card(Path(spec.weights)) is not None
+        or any(n.startswith("backbone.") for n in weights or ())
+    )
     if spec.head and not is_ours:
         problem = "these weights have no head for your classes"
         raise ScenarioError(codes.INVALID_WEIGHTS, problem, where="model.head", fix="leave it out")
@@ -83,7 +88,7 @@ class PretrainedNetwork(GroupedNetwork):
         self.backbone, self._embed = backbone.module.eval(), backbone.embed
         self.image_size = spec.size
         self.levels: list[Level] = []
-        self._has_own_embedding = True
+        self._has_own_embedding, self._channels_last = True, False
         groups, width = self._inspect(multilevel=spec.embedding == "all")
         self.head = nn.Linear(width * (2 if spec.volume_slices else 1), outputs)
         # A generator of its own: libraries draw different numbers of values for their layers.
@@ -108,7 +113,7 @@ class PretrainedNetwork(GroupedNetwork):
         return torch.cat((slices.mean(1), slices.amax(1)), 1)
 
     def _embed_slices(self, images: Tensor) -> Tensor:
-        own, parts = self._run_backbone(images, self.levels, _summarize_level)
+        own, parts = self._run_backbone(images, self.levels, self._summarize_level)
         return torch.cat([*parts, summarize_features(own)] if self._has_own_embedding else parts, 1)
 
     def _run_backbone(
@@ -146,13 +151,14 @@ class PretrainedNetwork(GroupedNetwork):
         features = dict(
             zip(candidates, self._run_backbone(noise, candidates, torch.clone)[1], strict=True)
         )
+        self._channels_last = has_channels_last(part.shape for part in features.values())
         numbers = choose_levels([features[block, False].shape for block in blocks])
         levels = [self._find_end(blocks, number) for number in numbers]
         stem = features[blocks[0], True].shape
-        if is_channels_first(stem) and stem[1] > len(self.normalise.mean):
+        if is_channels_first(stem, self._channels_last) and stem[1] > len(self.normalise.mean):
             levels.insert(0, (blocks[0], True))
         chosen = {level: features[level] for level in levels if features[level].dim() > 2}
-        self.levels, summaries = [*chosen], [*map(_summarize_level, chosen.values())]
+        self.levels, summaries = [*chosen], [*map(self._summarize_level, chosen.values())]
         # The own embedding of a ResNet is the mean of its last level once more.
         self._has_own_embedding = not any(
             part.shape == own.shape and torch.allclose(part, own, atol=1e-3) for part in summaries
@@ -169,11 +175,10 @@ class PretrainedNetwork(GroupedNetwork):
             else (blocks[number], False)
         )
 
-
-def _summarize_level(features: Tensor) -> Tensor:
-    """Return the mean over the pixels or tokens of features, scaled to a root mean square of 1."""
-    if is_channels_first(features.shape):
-        return summarize_features(features)
-    # A few tokens of a transformer are far longer than all others, and would decide the mean.
-    tokens = layer_norm(features.float(), features.shape[-1:]).flatten(1, -2)
-    return summarize_features(tokens.mean(1))
+    def _summarize_level(self, features: Tensor) -> Tensor:
+        """Return the mean over the pixels or tokens, scaled to a root mean square of 1."""
+        if is_channels_first(features.shape, self._channels_last):
+            return summarize_features(features)
+        # A few tokens of a transformer are far longer than all others, and would decide the mean.
+        tokens = layer_norm(features.float(), features.shape[-1:]).flatten(1, -2)
+        return summarize_features(tokens.mean(1))
