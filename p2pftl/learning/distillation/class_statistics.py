@@ -91,7 +91,10 @@ def fit_linear_discriminant(
     else:  # only rounding errors: the identity gives the nearest mean
         within = np.eye(width)
     weight = np.linalg.solve(within, means.T).T
-    bias = np.where(present, -0.5 * (weight * means).sum(1), ABSENT_CLASS_BIAS)
+    bias = -0.5 * (weight * means).sum(1)
+    # What all classes have in common can be 1e5, and would leave float32 few digits for the rest.
+    weight[present] -= weight[present].mean(0)
+    bias = np.where(present, bias - bias[present].mean(), ABSENT_CLASS_BIAS)
     return weight.astype(np.float32), bias.astype(np.float32)
 
 
