@@ -81,10 +81,8 @@ def round_levels(levels: Values) -> npt.NDArray[np.uint8]:
     return np.asarray(np.rint(levels.clip(0, 255)), np.uint8)
 
 
-def convert_batch(
-    images: Any, size: int, value_range: ValueRange
-) -> tuple[npt.NDArray[np.uint8], list[str]]:
-    """Return the input of a trained model as [N, size, size] uint8, and notes on what changed.
+def convert_batch(images: Any, size: int, value_range: ValueRange) -> tuple[Values, list[str]]:
+    """Return the input of a trained model as grey levels [N, size, size], and notes on changes.
 
     Args:
         images: one image, a batch [N, H, W] or [N, C, H, W], or a list of images
@@ -106,7 +104,7 @@ def convert_batch(
     levels = np.stack([scale_to_grey(v, value_range, f"image {k}") for k, v in enumerate(values)])
     clipped = np.count_nonzero(np.abs(levels - 127.5).max((1, 2)) > 128)
     note = f"{clipped} of {len(levels)} images are clipped to the range of the training images"
-    return round_levels(levels), [f"{codes.IMAGE_CONVERTED} {note}"] * bool(clipped)
+    return levels.clip(0, 255), [f"{codes.IMAGE_CONVERTED} {note}"] * bool(clipped)
 
 
 def _check_range(values: Sequence[Values], value_range: ValueRange) -> None:

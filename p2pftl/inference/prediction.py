@@ -130,12 +130,20 @@ def _check_dataset_range(model: TrainedModel) -> list[str]:
     )
 
 
-def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.uint8]) -> Predictions:
-    """Let a model for 2-D images answer for grey images [N, size, size], numbered from 0."""
+def predict_pixels(model: TrainedModel, pixels: npt.NDArray[Any]) -> Predictions:
+    """Let a model for 2-D images answer for grey levels from 0 to 255, [N, size, size].
+
+    They are rounded as its training images were: to whole HU, or else to whole levels.
+    """
     import torch
 
     origins = [_Origin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
-    cohort = Cohort(pixels, np.zeros(len(pixels), np.int64), "grey")
+    labels, form = np.zeros(len(pixels), np.int64), model.card["input"]
+    cohort = Cohort(np.rint(pixels).astype(np.uint8), labels, "grey")
+    if form["unit"] == "HU" and not form.get("read_size"):
+        centre, width = form["window"]
+        hu = np.rint(centre + (pixels / 255 - 0.5) * width).astype(np.int16)
+        cohort = Cohort(hu, labels, "HU", (centre, width))
     with torch.no_grad():
         return Predictions(
             list(_tabulate_answers(model, origins, cohort)), [*model.card["caveats"]]

@@ -13,6 +13,7 @@ import yaml
 from safetensors.numpy import save
 from safetensors.torch import load_file
 
+import p2pftl
 from p2pftl import codes
 from p2pftl.errors import P2pftlError
 from p2pftl.inference.export import export_model
@@ -133,6 +134,15 @@ def test_a_model_file_cannot_make_monai_download(folder: Path, monkeypatch: Any)
         with pytest.raises(P2pftlError) as caught:
             load_model(file)
         assert caught.value.code == code
+
+
+@pytest.mark.slow
+def test_a_tensor_keeps_its_ct_numbers(folder: Path) -> None:
+    ran = run(folder, **WAYS["multilabel"])
+    model = p2pftl.load_model(ran.folder / "models/ct-01.safetensors")
+    images = torch.randint(1300, 1400, (2, 1, 32, 32)) / 2650  # within the soft-tissue window
+    found = torch.tensor(model.predict(images).filter(like="p(").to_numpy())
+    torch.testing.assert_close(found.float(), model.model()(images).sigmoid(), atol=1e-5, rtol=0)
 
 
 def test_other_seeds_and_methods_use_the_features_on_disk(folder: Path) -> None:
