@@ -91,7 +91,7 @@ def test_the_normalisation_is_that_of_the_image_processor(tmp_path: Path, name: 
     expected = processor(grey, return_tensors="pt")["pixel_values"]
     assert (spec.mean and spec.std and spec.size) == expected.shape[-1]
     found = (0.8 - torch.tensor(spec.mean)) / torch.tensor(spec.std)
-    assert_close(found.expand(3), expected[0, :, 9, 9])
+    assert_close(found.expand(3), expected[0, :, 100, 100])
 
 
 @pytest.mark.parametrize(("side", "channels"), [(8, 8), (8, 5)])

@@ -101,8 +101,10 @@ def test_the_discriminant_is_that_of_the_textbook() -> None:
     )
     within = 0.8 * within + 0.2 * np.trace(within) / 5 * np.eye(5)
     inverse = np.linalg.inv(within)
-    assert np.allclose(weight, means @ inverse, rtol=2e-3, atol=2e-3)
-    assert np.allclose(bias, [-mean @ inverse @ mean / 2 for mean in means], rtol=2e-3, atol=2e-3)
+    biases = np.array([-mean @ inverse @ mean / 2 for mean in means])
+    # Without what all classes share, which changes no probability.
+    assert np.allclose(weight, (means - means.mean(0)) @ inverse, rtol=2e-3, atol=2e-3)
+    assert np.allclose(bias, biases - biases.mean(), rtol=2e-3, atol=2e-3)
 
 
 def test_shrunk_towards_its_diagonal_it_does_not_care_in_which_unit_a_number_is_measured() -> None:

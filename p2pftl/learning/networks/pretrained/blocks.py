@@ -59,7 +59,7 @@ def choose_levels(shapes: Sequence[torch.Size]) -> list[int]:
 
 
 def count_positions(shape: torch.Size) -> int:
-    """Return the pixels or tokens of features of a square image; axis 2 is a side in either order."""
+    """Return the pixels or tokens of a square image; axis 2 is a side in either order."""
     return shape[2] ** 2 if len(shape) == 4 else shape[1]
 
 

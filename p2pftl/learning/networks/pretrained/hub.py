@@ -133,7 +133,8 @@ def _read_input(spec: PretrainedSpec, config: Mapping[str, Any], file: Path) -> 
 def _read_normalisation(preset: Mapping[str, Any]) -> tuple[Any, Any]:
     """Return mean and std for images from 0 to 1 that do what an image processor does."""
     mean, std = preset.get("image_mean"), preset.get("image_std")
-    if not preset.get("do_normalize", True):
+    # The processor of MobileViT, which flips the channels, has no such step.
+    if not preset.get("do_normalize", "do_flip_channel_order" not in preset):
         mean, std = [0.0], [1.0]
     try:
         scale = 255 * (
