@@ -14,6 +14,7 @@ from p2pftl import codes
 from p2pftl.comparison.run_matrix import Cell
 from p2pftl.data.cohort import Sample
 from p2pftl.errors import UsageError
+from p2pftl.learning.config import PretrainedSpec
 from p2pftl.registry import get_policy_name
 from p2pftl.results.formatting import format_count
 from p2pftl.runner.source_task import SourceStage
@@ -77,6 +78,8 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
     settings.pop("weights", None)  # their content counts, not where they are
     exchanges = scenario.cloud is not None or not isinstance(scenario.partners, NoPartners)
     initial = settings.keys() if task.initial_settings is None else task.initial_settings
+    if isinstance(model, PretrainedSpec):  # a bound has data.size written out
+        model = replace(model, sets_data_size=False)
     return FairnessConditions(
         start=_hash_parts(
             [
