@@ -419,6 +419,9 @@ def new(
     print_text(f"wrote {path}" + (f" and {starter.table}" if starter.table else ""))
     if starter.todo:
         print_text(f"to do: {starter.todo}")
+    if starter.install:
+        print_text(f"to do: {starter.install}")
+        print_text(f"       for the pretrained model; or train from scratch, as {path} shows")
     if starter.note:
         print_text(f"note: {starter.note}")
     print_text(f"next: p2pftl plan {path}, then p2pftl run {path}")

@@ -25,6 +25,8 @@ from PIL import Image
 
 import p2pftl
 from p2pftl.scenario.schema import build_json_schema
+from tests.hub import require_hub_model
+from tests.scenario.starters.alternatives import FROM_SCRATCH, take_alternative
 
 ROOT = Path(__file__).parents[2]
 
@@ -52,10 +54,10 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def link_dependencies(folder: Path) -> None:
-    """Link what pip would install with p2pftl into `folder`: no extras, no tools of developers."""
+def link_dependencies(folder: Path, requirement: str) -> None:
+    """Link what pip would install for `requirement` into `folder`: no tools of developers."""
     folder.mkdir()
-    waiting, seen = [Requirement("p2pftl")], set()
+    waiting, seen = [Requirement(requirement)], set()
     while waiting:
         wanted = waiting.pop()
         installed = metadata.distribution(wanted.name)
@@ -72,14 +74,14 @@ def link_dependencies(folder: Path) -> None:
                     (folder / name).symlink_to(installed.locate_file(name))
 
 
-def install_package(package: Path, folder: Path) -> Path:
+def install_package(package: Path, folder: Path, extras: str) -> Path:
     """Install into an empty venv, and return its `p2pftl`.
 
     To spare 6 GB the dependencies are not installed again: the venv sees ours through a .pth file.
     """
     venv.create(folder, symlinks=True)
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
-    link_dependencies(folder / "dependencies")
+    link_dependencies(folder / "dependencies", f"p2pftl{extras}")
     (packages / "dependencies.pth").write_text(str(folder / "dependencies"))
     python = folder / "bin/python"
     pip = (sys.executable, "-m", "pip", "--python", python)
@@ -109,17 +111,24 @@ def test_the_wheel_holds_every_file_of_the_package(dist: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pattern", ["*.whl", "*.tar.gz"])
-def test_the_tutorial_runs_from_the_package(dist: Path, tmp_path: Path, pattern: str) -> None:
-    program = install_package(next(dist.glob(pattern)), tmp_path / "env")
+@pytest.mark.parametrize(("pattern", "extras"), [("*.whl", "[pretrained]"), ("*.tar.gz", "")])
+def test_the_tutorial_runs_from_the_package(
+    dist: Path, tmp_path: Path, pattern: str, extras: str
+) -> None:
+    if extras:
+        require_hub_model("timm/resnet18.a1_in1k")
+    program = install_package(next(dist.glob(pattern)), tmp_path / "env", extras)
+    size = "model.size=32" if extras else "data.size=32"
     for name in ("plain", "spot"):
         write_pictures(tmp_path / "pictures" / name, 60, name == "spot")
         write_pictures(tmp_path / "new" / name, 2, name == "spot")
     for line in re.findall(r"^p2pftl (.*)$", (ROOT / "docs/tutorial.md").read_text(), re.MULTILINE):
-        shorter = (
-            " --executor local --set data.size=32" if line.startswith(("run", "compare")) else ""
-        )
-        run_program(program, *shlex.split(line + shorter), folder=tmp_path)
+        shorter = f" --executor local --set {size}" if line.startswith(("run", "compare")) else ""
+        result = run_program(program, *shlex.split(line + shorter), folder=tmp_path)
+        if line.startswith("new"):
+            assert ("pip install" in result.stdout) != bool(extras)
+            if not extras:
+                take_alternative(tmp_path / "lungs.yaml", FROM_SCRATCH)
     answers = list(csv.DictReader((tmp_path / "answers.csv").read_text().splitlines()))
     assert [row["prediction"] for row in answers] == ["plain", "plain", "spot", "spot"]
     assert (tmp_path / "runs/unequal/report.html").is_file()

@@ -15,11 +15,11 @@ data:                                     # your own pictures, DICOM or NIfTI: p
   split: {use: dirichlet, alpha: 0.5}     # how patients are distributed; also iid, quantity, one_class, scanner
   test: 0.2                               # share of the patients for the common test set
 
-model: {backbone: compact, weights: null} # also squeezenet1_1_linear, mobilenet_v3_small, resnet18; weights: a .safetensors file
+model: compact                            # small, from scratch; pretrained, with `transfer: head`: timm/resnet18.a1_in1k, facebook/dinov2-small
 training:                                 # local training in each round; `epochs: 1` can stand for `steps`
   {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 
-# transfer: head              # trained and shared layers; also full (default), gradual_unfreezing, fedper, fedrep, fedbn
+# transfer: head              # trained and shared layers; also full (default), lora, last_blocks, gradual_unfreezing, fedper, fedrep, fedbn
 # aggregator: push_sum        # how a twin merges received models; also weighted_mean (default), median, krum
 # partners: {use: random, k: 1}           # send to one neighbour in a round, not to all
 pace: {use: synchronous, deadline: 5}     # wait at most 5 virtual seconds for the neighbours; also asynchronous

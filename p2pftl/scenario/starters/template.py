@@ -16,6 +16,7 @@ from p2pftl.atomic_write import write_atomically
 from p2pftl.data.archives import is_folder
 from p2pftl.data.recognition import RecognisedData, recognise_data
 from p2pftl.errors import DataError, UsageError
+from p2pftl.optional import format_install_command, list_missing_packages
 from p2pftl.scenario.load import VARIABLE_PATTERN
 from p2pftl.scenario.schema import NAME_PATTERN
 from p2pftl.terminal_text import format_count
@@ -29,16 +30,15 @@ _COMMENTS = {
     "structures": "name: pattern of its name or number in the masks; found in a few cases",
     "complete": "where a mask lacks one of these, it is absent, not unknown",
     "window": "centre and width of the grey values; guessed from your files",
-    "size": "images are resampled to this width and height, pixels",
+    "size": "width and height of the box around the patient, voxels",
     "spacing": "volumes are resampled to this voxel size, mm",
     "split": "how patients are distributed; uneven: {use: dirichlet, alpha: 0.5}",
     "test": "share of the patients for the common test set",
+    "validation": "share of each twin's patients that it does not train on",
 }
 _SIZES: dict[str, dict[str, object]] = {
-    "images": {"size": 64},
-    "dicom": {"size": 64},
     "volumes": {"spacing": [4, 4, 4]},
-    "labelled_volumes": {"spacing": [6, 6, 6]},
+    "labelled_volumes": {"spacing": [6, 3, 3], "size": 128},
 }
 _BLOCK_HINT = """\
   # Every picture counts as a patient. If patients have several, scores are too good without:
@@ -47,21 +47,12 @@ _PATIENTS_NOTE = (
     "every picture counts as a patient; if patients have several, scores will be too high until"
     " you set data.block or name them in data.manifest"
 )
-_SLICE_LEARNING = """\
-# A small network, trained from scratch. Pretrained: {backbone: resnet18, weights: IMAGENET1K_V1}
-model: {backbone: compact, weights: null}
-training: {optimizer: adam, lr: 0.003, decay: 0.9, batch: 16, steps: 12, shift: 4}"""
-_LEARNING = {
-    "images": _SLICE_LEARNING,
-    "dicom": _SLICE_LEARNING,
-    "volumes": """\
+_SEGMENTATION = """\
 task: {use: segmentation, dimensions: 3, balance: 0.5}    # a 3-D U-Net; dimensions: 2 for slices
 training: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 10, reset_optimizer: false}
-evaluate: {every: 10}   # rounds between tests, which take long on volumes""",
-    "labelled_volumes": """\
-model: {backbone: compact, weights: null}    # a small 3-D network
-training: {optimizer: adam, lr: 0.001, batch: 4, epochs: 1}    # per round""",
-}
+evaluate: {every: 10}   # rounds between tests, which take long on volumes"""
+_VOLUME_SIZE = "  size: 128    # slices are not enlarged; the head gets their mean and maximum\n"
+_WINDOWS = "  windows: [lung, soft_tissue, bone]    # CT windows as the three colour channels\n"
 _FOLDERS_HINT = (
     "; or, if the folders in data.path are classes, delete data.manifest; if they are sites with"
     " class folders, also set data.folders: scanner/class, data.split: scanner and a twin for each"
@@ -82,6 +73,7 @@ class Starter:
         table: the table of labels or masks that was written beside it, if any
         todo: what the user must add before it can run, "" if nothing
         note: an assumption that the user should check, "" if there is none
+        install: the command that installs what its pretrained model needs, "" if nothing is missing
     """
 
     path: Path
@@ -89,10 +81,13 @@ class Starter:
     table: Path | None = None
     todo: str = ""
     note: str = ""
+    install: str = ""
 
 
 def write_starter(target: str, *, data: Path | None = None, force: bool = False) -> Starter:
     """Write the starter scenario, and a table beside it if the data source needs one.
+
+    A classifier of the user's data starts from a pretrained backbone, which is not downloaded here.
 
     Args:
         target: path of the file; ".yaml" is added if it is missing
@@ -128,9 +123,10 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
         _write_text(table, _render_table(found), mode=0o600)  # its paths can name patients
     _write_text(path, text)
     note = _PATIENTS_NOTE if found.use == "images" and not found.has_patients else ""
-    return Starter(
-        path, found.found, table if found.table else None, _find_todo(found, table), note
-    )
+    missing = [] if found.use == "volumes" else list_missing_packages("pretrained")
+    install = format_install_command(*missing) if missing else ""
+    todo = _find_todo(found, table)
+    return Starter(path, found.found, table if found.table else None, todo, note, install)
 
 
 def _find_todo(data: RecognisedData, table: Path) -> str:
@@ -149,8 +145,10 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path) -> str:
     keys: dict[str, object] = {"path": data.path}
     if data.table or data.columns:
         keys["manifest"] = table
-    keys |= {**data.keys, **_SIZES[data.use]}
+    keys |= {**data.keys, **_SIZES.get(data.use, {})}
     keys |= {"split": keys.pop("split", "iid"), "test": 0.2}
+    if data.use != "volumes":
+        keys["validation"] = 0.1
     lines = [f"  use: {data.use}"]
     for key, value in keys.items():
         if isinstance(value, Path) and not value.is_absolute():  # relative to the scenario
@@ -170,8 +168,26 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path) -> str:
     if data.use == "images" and not data.has_patients:
         lines.append(_BLOCK_HINT)
     twins = data.sites or max(MIN_TWINS, min(data.patients // PATIENTS_PER_TWIN, MAX_TWINS))
+    is_segmented = data.use == "volumes"
     return Template(_read_template("starter_data.yaml")).substitute(
-        name=path.stem, twins=twins, data="\n".join(lines), learning=_LEARNING[data.use]
+        name=path.stem,
+        rounds=20 if is_segmented else 5,
+        twins=twins,
+        data="\n".join(lines),
+        learning=_SEGMENTATION if is_segmented else _render_classifier(data),
+    )
+
+
+def _render_classifier(data: RecognisedData) -> str:
+    is_volume = data.use == "labelled_volumes"
+    has_hounsfield_units = data.use != "images" and "window" not in data.keys
+    return Template(_read_template("starter_classifier.yaml").rstrip()).substitute(
+        model_keys=_VOLUME_SIZE * is_volume + _WINDOWS * has_hounsfield_units,
+        small_images="" if is_volume else ", data.size: 64,",
+        batch=4 if is_volume else 16,
+        from_scratch="lr: 0.001, batch: 4, epochs: 1"
+        if is_volume
+        else "lr: 0.003, decay: 0.9, batch: 16, steps: 12, shift: 4",
     )
 
 

@@ -1,7 +1,9 @@
 """`p2pftl new --data`: the starter for a folder can be planned as it is written."""
 
 import json
+import re
 import shutil
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -11,13 +13,16 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.errors import DataError, UsageError
-from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.load import load_scenario, load_with_variants
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.starters.template import write_starter
 from tests.data.ct_volume import SECRET, make_volume, write_nifti, write_rtstruct, write_series
+from tests.hub import require_hub_model
+from tests.scenario.starters.alternatives import FINE_TUNING, FROM_SCRATCH, take_alternative
 
 DATA = Path("NAME: $1 #größe")
 CLASSES = ("clear", "spot")
+BACKBONE = "timm/resnet18.a1_in1k"
 
 
 @pytest.fixture(autouse=True)
@@ -54,12 +59,19 @@ def write_volumes(image, mask="", count=8, offset=0):
             write_nifti(DATA / mask.format(number), labels)
 
 
+def load_without_download(path):
+    """Check a starter as it was written; return it, from scratch if it is a classifier."""
+    if load_with_variants(path)[0].model.is_pretrained:
+        take_alternative(path, FROM_SCRATCH)
+    return load_scenario(path)
+
+
 def plan_starter(data=DATA):
     """Write and plan the starter, and return its data source, catalogue and number of twins."""
     starter = write_starter("scenarios/mine", data=data)
     assert not starter.todo
     assert SECRET not in starter.found + starter.path.read_text()
-    scenario = load_scenario(starter.path)
+    scenario = load_without_download(starter.path)
     twins = len(compile_plan(scenario).shards)
     return scenario.data.source, scenario.data.source.list_samples({}, 0), twins
 
@@ -171,7 +183,7 @@ def test_ambiguous_folders_can_be_confirmed_as_the_to_do_says(folders, keys, cla
     path = write_starter("mine", data=DATA).path
     text = path.read_text().replace("manifest:", "#").replace("split: iid", keys)
     path.write_text(text.replace("twins: 3", "twins: 2"))
-    scenario = load_scenario(path)
+    scenario = load_without_download(path)
     compile_plan(scenario)
     assert len(scenario.data.source.list_samples({}, 0).classes) == classes
 
@@ -195,9 +207,74 @@ def test_a_path_like_an_environment_variable_is_refused_before_writing(name):
     assert not list(Path().glob("mine*"))
 
 
-def test_the_starter_learns_on_pictures():
+@pytest.mark.parametrize(
+    ("write", "windows"),
+    [
+        (lambda: write_pictures("{}/{}.png"), 0),
+        (lambda: write_dicom("{0}/{0}{1}"), 3),
+        (lambda: write_volumes("{1}/{0}.nii.gz"), 3),
+        (lambda: write_volumes("{1}/{0}.nii.gz", offset=1024), 0),
+    ],
+)
+def test_a_classifier_is_pretrained_and_frozen_with_windows_for_ct_numbers(write, windows):
+    write()
+    scenario, _ = load_with_variants(write_starter("mine", data=DATA).path)
+    assert (scenario.model.backbone, len(scenario.model.windows)) == (BACKBONE, windows)
+    assert type(scenario.transfer).__name__ == "Head"
+
+
+@pytest.mark.parametrize("has_masks", [False, True])
+def test_new_names_the_packages_that_its_pretrained_model_lacks(monkeypatch, has_masks):
+    if has_masks:
+        write_volumes("images/{}.nii.gz", "masks/{}.nii.gz")
+    else:
+        write_pictures("{}/{}.png")
+    monkeypatch.setitem(sys.modules, "timm", None)
+    result = CliRunner().invoke(app, ["new", "mine", "--data", str(DATA)])
+    assert result.exit_code == 0
+    assert bool(re.search("pip install .*timm", result.output)) != has_masks
+    assert (BACKBONE in Path("mine.yaml").read_text()) != has_masks
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("alternative", [None, FINE_TUNING])
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda: write_pictures("{}/{}.png"),
+        lambda: write_dicom("{0}/{0}{1}"),
+        lambda: write_volumes("{1}/{0}.nii.gz"),
+    ],
+    ids=["pictures", "dicom", "volumes"],
+)
+def test_the_pretrained_starter_runs(write, alternative):
+    require_hub_model(BACKBONE)
+    write()
+    path = write_starter("mine", data=DATA).path
+    if alternative:
+        take_alternative(path, alternative)
+    small = "--set model.size=32 --set rounds=2 --set training.steps=1 --set training.batch=2"
+    result = CliRunner().invoke(app, f"run mine.yaml --executor local --out out {small}".split())
+    assert result.exit_code == 0, result.output
+    if not alternative and list(DATA.rglob("*.png")):  # only these classes differ
+        assert json.loads(Path("out/summary.json").read_text())["mean"]["accuracy"] == 1
+
+
+@pytest.mark.slow
+def test_the_methods_of_its_header_are_compared_on_equal_terms():
+    require_hub_model(BACKBONE)
     write_pictures("{}/{}.png")
-    write_starter("mine", data=DATA)
+    command = re.search("p2pftl (compare .*)", write_starter("mine", data=DATA).path.read_text())[1]
+    small = "--seeds 1 --jobs 1 --set model.size=32 --set rounds=2 --out out"
+    result = CliRunner().invoke(app, f"{command} {small}".split())
+    assert result.exit_code == 0, result.output
+    # An asterisk marks other conditions; pooled has no split, and so always one.
+    assert re.findall(r"(\w+) \*", result.output) == ["pooled"]
+
+
+def test_the_starter_learns_on_pictures_from_scratch():
+    write_pictures("{}/{}.png")
+    take_alternative(write_starter("mine", data=DATA).path, FROM_SCRATCH)
     changes = [word for key in ("rounds=3", "data.size=16") for word in ("--set", key)]
     words = ["run", "mine.yaml", "--executor", "local", "--out", "out", *changes]
     result = CliRunner().invoke(app, words)
@@ -223,7 +300,7 @@ def test_a_bare_pacs_export_says_which_table_to_add():
     assert SECRET not in result.output
     lines = [f"{name}-{number},{name}" for name in CLASSES for number in range(4)]
     Path("mine-labels.csv").write_text("\n".join(["PatientID,label", *lines]))
-    compile_plan(load_scenario(Path("mine.yaml")))
+    compile_plan(load_without_download(Path("mine.yaml")))
     assert "check that mine-labels.csv" in write_starter("mine", data=DATA, force=True).todo
     shutil.move("mine-labels.csv", DATA)
     assert count_patients(plan_starter()[1]) == 8
@@ -322,7 +399,7 @@ def test_a_missing_empty_or_mixed_folder_is_one_error(write, word):
 def test_a_folder_of_pictures_gives_a_table_of_methods_with_its_caveats(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The commands of the README."""
+    """The commands of the README, without the download."""
     monkeypatch.chdir(tmp_path)
     generator = np.random.default_rng(0)
     for name in ("dark", "light"):
@@ -333,6 +410,7 @@ def test_a_folder_of_pictures_gives_a_table_of_methods_with_its_caveats(
             )
             Image.fromarray(pixels).save(tmp_path / "pictures" / name / f"{number}.png")
     assert CliRunner().invoke(app, ["new", "lungs", "--data", "pictures"]).exit_code == 0
+    take_alternative(Path("lungs.yaml"), FROM_SCRATCH)
     small = "--seeds 1 --set rounds=1 --set training.steps=1 --set data.size=16 --out out"
     result = CliRunner().invoke(app, f"compare lungs.yaml --methods gossip,fedavg {small}".split())
     assert result.exit_code == 0, result.output
