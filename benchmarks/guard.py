@@ -28,6 +28,10 @@ from typing import Any
 import yaml
 from safetensors.numpy import load_file
 
+from p2pftl.errors import P2pftlError
+from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.networks.pretrained.hub import pin_model
+
 ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".cache" / "guard"
 ASPECTS = ("models", "digest", "summary", "report")
@@ -94,6 +98,19 @@ def _anchor_data_paths(text: str, folder: Path) -> str | None:
     return re.sub(r"\.\./[\w./-]+", lambda match: str(outside.get(match[0], match[0])), text)
 
 
+def list_hub_models(text: str) -> list[str]:
+    """Return the names of the Hugging Face Hub's models in the text of a scenario."""
+    return sorted(set(re.findall(r"\b(?:use|model): (\w[\w.-]*/[\w.-]+)(?=[\s,}])", text)))
+
+
+def _can_fetch(name: str) -> bool:
+    try:
+        pin_model(PretrainedSpec(backbone=name))
+    except P2pftlError:
+        return False
+    return True
+
+
 def prepare_runs(checkout: Path, *, variants: bool) -> Iterator[tuple[str, list[str]]]:
     """Shrink the scenarios of a copied checkout in place; yield each run's name and arguments."""
     for path in sorted((checkout / "scenarios").rglob("*.yaml")):
@@ -102,6 +119,9 @@ def prepare_runs(checkout: Path, *, variants: bool) -> Iterator[tuple[str, list[
         text = _anchor_data_paths(path.read_text("utf-8"), ROOT / relative.parent)
         if text is None:
             print(f"skipped {name}: its data are not here")
+            continue
+        if not all(map(_can_fetch, list_hub_models(text))):
+            print(f"skipped {name}: its pretrained models cannot be had")
             continue
         document = shrink_scenario({"seed": 1, **yaml.safe_load(text)})
         path.write_text(yaml.safe_dump(document, sort_keys=False), "utf-8")

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.guard import list_hub_models
 from p2pftl.errors import DataError, ScenarioError
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scenario.checks.devices import convert_device_faults
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from tests.hub import require_hub_model
 
 ROOT = Path(__file__).parents[2]
 SCENARIOS = sorted((ROOT / "scenarios").rglob("*.yaml"))
@@ -28,10 +30,15 @@ FAR = {"E101", "E127", "E301"}
     ids=lambda path: path.stem,
 )
 def test_a_shipped_scenario_is_valid_and_compiles_into_a_plan(path: Path) -> None:
+    for name in list_hub_models(path.read_text()):
+        require_hub_model(name)
     try:
         plan = compile_plan(load_scenario(path))
     except (ScenarioError, DataError) as error:
-        if path.stem.startswith(("real-", "full", "stage-1-ct")) and error.code in FAR:
+        if (
+            path.stem.startswith(("real-", "pretrained", "full", "stage-1-ct"))
+            and error.code in FAR
+        ):
             pytest.skip(f"{path.name} needs data that are not here ({error.code})")
         raise
     facts = plan.facts()

@@ -10,6 +10,7 @@ import yaml
 from typer.testing import CliRunner
 
 import p2pftl
+from benchmarks.guard import list_hub_models
 from p2pftl.cli.main import app
 from p2pftl.comparison.methods import load_methods
 from p2pftl.comparison.run_matrix import expand_grid, load_variants
@@ -19,6 +20,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import METHODS, describe_overridden_method, identify_method
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
+from tests.hub import require_hub_model
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 BASE = {
@@ -211,6 +213,8 @@ def test_the_python_api_replaces_the_method(tmp_path: Path, synthetic_cache: Pat
 def test_the_four_usual_methods_fit_every_shipped_scenario(file: Path) -> None:
     if "shared/data/weights" in file.read_text() and not (file.parents[2] / "shared").is_dir():
         pytest.skip("its weights are not in the repository")
+    for name in list_hub_models(file.read_text()):
+        require_hub_model(name)
     rows = load_methods(file, (), "gossip,fedavg,local,pooled")
     assert [identify_method(dump_method(row.scenario)) for row in rows] == [r.name for r in rows]
 
