@@ -497,8 +497,6 @@ def main() -> None:
     if code in (129, 130, 143):
         # a second Ctrl-C must not change the exit code
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-    gc.collect()
-    gc.freeze()  # Python would search all objects of torch several times more as it ends
     sys.exit(code)
 
 
