@@ -12,6 +12,7 @@ from typing import Literal
 
 import networkx as nx
 
+from p2pftl.cpu_count import count_usable_cores
 from p2pftl.world.topology import Topology
 
 TWINS_PER_CORE = 2
@@ -126,6 +127,6 @@ def _choose_twins_per_process(count: int, cores: int, backbone_bytes: int, is_fr
     if count <= min(fitting, cores if is_frozen else TWINS_PER_CORE * cores):
         return 1
     if backbone_bytes:
-        machines = math.ceil(cores / (os.cpu_count() or 1))  # of a cluster, taken to be alike
+        machines = math.ceil(cores / count_usable_cores())  # of a cluster, taken to be alike
         cores = max(1, min(cores, int(fitting) * machines))
     return math.ceil(count / cores)

@@ -406,7 +406,7 @@ def test_auto_starts_no_more_processes_than_a_pretrained_backbone_is_worth(
     processes: int,
 ) -> None:
     monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": 2**22, "SC_PAGE_SIZE": 4096}.get)
-    monkeypatch.setattr(os, "cpu_count", lambda: 4)
+    monkeypatch.setattr("p2pftl.scenario.process_packing.count_usable_cores", lambda: 4)
     with (tmp_path / "model.safetensors").open("wb") as file:
         file.truncate(megabytes * 10**6)  # sparse
     model = PretrainedSpec("owner/name", weights=file.name)
