@@ -1,12 +1,51 @@
-"""Locate the folder in which p2pftl keeps what later runs can use again."""
+"""Locate and create the folder in which p2pftl keeps what later runs can use again."""
 
 from __future__ import annotations
 
+import errno
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Literal
+
+from p2pftl import codes
+from p2pftl.atomic_write import make_private_folder
+from p2pftl.errors import DataError
+
+Part = Literal["images", "features", "datasets", "synthetic"]
 
 
 def get_cache_folder(chosen: str = "") -> Path:
     """Return the folder `chosen`, else $P2PFTL_CACHE, else ~/.cache/p2pftl."""
     folder = chosen or os.environ.get("P2PFTL_CACHE") or "~/.cache/p2pftl"
-    return Path(folder).expanduser().absolute()
+    return Path(os.path.expanduser(folder)).absolute()
+
+
+def make_cache_part(part: Part, chosen: str = "") -> Path:
+    """Return the folder of one part of the cache, created so that only its owner can read it.
+
+    Raises:
+        OSError: it cannot be created, or belongs to another user
+    """
+    folder = get_cache_folder(chosen) / part
+    make_private_folder(folder.parent)
+    make_private_folder(folder)
+    folder.chmod(0o700)  # a copy or a restored backup may have wider permissions
+    return folder
+
+
+@contextmanager
+def translate_cache_errors(chosen: str = "") -> Iterator[None]:
+    """Raise DataError E509 (no space) or E307 if the cache cannot be written within the block."""
+    try:
+        yield
+    except OSError as error:
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+        fix = "free some space (see p2pftl cache)" if is_full else "make it a folder of this user"
+        raise DataError(
+            codes.DISK_FULL if is_full else codes.PERMISSION_DENIED,
+            f"the cache cannot be written ({os.strerror(error.errno or 0).lower()})",
+            where=str(get_cache_folder(chosen)),
+            fix=fix if chosen else f"{fix}, or set P2PFTL_CACHE to another folder",
+        ) from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, ClassVar, Literal, Protocol
 
 import numpy as np
@@ -12,7 +12,9 @@ import numpy.typing as npt
 from annotated_types import Gt
 
 from p2pftl import codes
+from p2pftl.data.cache.decode_cache import DecodeCache
 from p2pftl.data.contrast import REFERENCE_KV
+from p2pftl.data.findings import Finding
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
 from p2pftl.terminal_text import CONTROL_CHARACTERS
@@ -110,6 +112,18 @@ class Catalogue:
 
 
 @dataclass(frozen=True)
+class Survey:
+    """A catalogue and the notes about its data."""
+
+    catalogue: Catalogue
+    findings: tuple[Finding, ...]
+
+    def annotate_catalogue(self) -> Catalogue:
+        """Return the catalogue with the findings as its notes."""
+        return replace(self.catalogue, notes=tuple(map(str, self.findings)))
+
+
+@dataclass(frozen=True)
 class Shard:
     """The samples of one twin. No patient is in two parts, or in the shards of two twins.
 
@@ -136,7 +150,7 @@ class Cohort:
     """Pixels and labels of some samples.
 
     Attributes:
-        pixels: [N, H, W], or [N, D, H, W] for volumes; int16 HU or uint8 grey
+        pixels: [N, H, W], or [N, D, H, W] for volumes; int16 HU or uint8 grey; maybe memory-mapped
         labels: [N] int64
         unit: unit of `pixels`
         window: (centre, width) in HU
@@ -290,11 +304,22 @@ class SiteSource(DataSource):
 
     Attributes:
         at_site: whether the files are those of one site only, which may lack classes
+        cache_folder: the cache, if it is not that of `get_cache_folder`; None to store nothing
         classes_key: key of the scenario that declares the classes
     """
 
     at_site: bool = field(default=False, kw_only=True, repr=False, metadata={"key": False})
+    cache_folder: str | None = field(
+        default="", kw_only=True, repr=False, compare=False, metadata={"key": False}
+    )
     classes_key: ClassVar[str] = "classes"
+
+    def open_cache(self) -> DecodeCache:
+        """Return the cache of the decoded files, which is named after `path` or `manifest`."""
+        if self.cache_folder is None:
+            return DecodeCache()
+        data = getattr(self, "path", None) or getattr(self, "manifest", None)
+        return DecodeCache(data or type(self).__name__, self.cache_folder)
 
     def get_declared_classes(self) -> tuple[str, ...]:
         """Return `Catalogue.classes` as the keys of the source fix them; empty if they do not."""

@@ -5,17 +5,16 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from p2pftl import codes
-from p2pftl.data.cohort import Catalogue
 from p2pftl.errors import DataError
 
 _SET_ASIDE = "only CT slices of patients are read, not "
 
 
-class Reason(NamedTuple):
+@dataclass(frozen=True, order=True)
+class Reason:
     """Reason why an image was skipped or changed.
 
     Attributes:
@@ -49,20 +48,26 @@ class Finding:
         return f"{self.code} {share}{self.problem}"
 
 
-@dataclass(frozen=True)
-class Survey:
-    """A catalogue and the notes about its data."""
-
-    catalogue: Catalogue
-    findings: tuple[Finding, ...]
-
-    def annotate_catalogue(self) -> Catalogue:
-        """Return the catalogue with the findings as its notes."""
-        return replace(self.catalogue, notes=tuple(map(str, self.findings)))
-
-
 class NotASliceError(DataError):
     """A valid file that is not a patient's CT slice. Folder readers skip it."""
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A DataError without its place, as the cache stores it."""
+
+    code: str
+    problem: str
+    fix: str
+    is_other_kind: bool
+
+    @classmethod
+    def from_error(cls, error: DataError) -> Fault:
+        return cls(error.code, error.problem, error.fix, isinstance(error, NotASliceError))
+
+    def to_error(self, where: str) -> DataError:
+        kind = NotASliceError if self.is_other_kind else DataError
+        return kind(self.code, self.problem, where=where, fix=self.fix)
 
 
 def make_not_a_slice_error(kind: str, where: str) -> NotASliceError:
@@ -90,7 +95,7 @@ def explain_omission(error: DataError, broken: str = "skip") -> Reason:
 
 def make_empty_error(thing: str, omissions: Iterable[Reason], where: str) -> DataError:
     """Return the error for data of which every `thing` was left out, with the main reasons."""
-    reasons = "; ".join(f"{n} {text}" for (_, text), n in Counter(omissions).most_common(8))
+    reasons = "; ".join(f"{n} {why.text}" for why, n in Counter(omissions).most_common(8))
     return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {reasons}", where=where)
 
 
@@ -103,4 +108,4 @@ def count_reasons(reasons: Iterable[Reason], total: int, unit: str) -> tuple[Fin
         unit: what they are, in the plural
     """
     counts = sorted(Counter(reasons).items())
-    return tuple(Finding(code, text, count, total, unit) for (code, text), count in counts)
+    return tuple(Finding(why.code, why.text, count, total, unit) for why, count in counts)

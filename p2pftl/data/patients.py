@@ -18,16 +18,22 @@ MIN_DISTINCT_VALUES = 32  # slices of air or table can be equal in different pat
 
 def hash_pixels(pixels: npt.NDArray[np.generic]) -> bytes:
     """Return what all copies of an image share, whatever their headers and lossless coding are."""
-    return hashlib.sha256(repr(pixels.shape).encode() + pixels.tobytes()).digest()[:16]
+    checksum = hashlib.sha256(repr(pixels.shape).encode())
+    checksum.update(np.ascontiguousarray(pixels).data)
+    return checksum.digest()[:16]
 
 
-def hash_samples(samples: Sequence[Sample], fingerprints: Iterable[bytes]) -> str:
-    """Return the checksum of a catalogue from its samples and the fingerprint of each."""
-    contents = [
-        (fingerprint, s.label, s.targets, s.patient, s.scanner, s.split)
-        for s, fingerprint in zip(samples, fingerprints, strict=True)
-    ]
-    return hashlib.sha256(repr(contents).encode()).hexdigest()[:32]
+def hash_samples(samples: Sequence[Sample], contents: Iterable[object]) -> str:
+    """Return the checksum of a catalogue.
+
+    Args:
+        contents: for each sample plain values that change with its pixels, masks or boxes
+    """
+    checksum = hashlib.sha256()
+    for s, content in zip(samples, contents, strict=True):
+        facts = content, s.label, s.targets, s.patient, s.scanner, s.split
+        checksum.update(ascii(facts).encode())
+    return checksum.hexdigest()[:32]
 
 
 def make_identity(names: Iterable[str], fingerprints: Iterable[bytes]) -> Identity:
@@ -43,8 +49,9 @@ def name_by_path(file: Path, root: str) -> str:
 
 def is_distinctive(hu: npt.NDArray[np.float32]) -> bool:
     """Return whether a slice has so much detail that an equal one must be a copy."""
-    counts = np.bincount((hu - hu.min()).astype(np.intp).ravel())
-    return int(np.count_nonzero(counts)) >= MIN_DISTINCT_VALUES
+    lowest, parts = hu.min(), (hu[::64], hu)  # nearly always a few rows are enough
+    counts = (np.bincount((part - lowest).astype(np.intp).ravel()) for part in parts)
+    return any(np.count_nonzero(count) >= MIN_DISTINCT_VALUES for count in counts)
 
 
 def merge_keys(keys: Sequence[str], links: Iterable[Hashable]) -> list[str]:

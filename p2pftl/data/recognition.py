@@ -18,12 +18,13 @@ from typing import TypeVar
 import numpy as np
 
 from p2pftl import codes
-from p2pftl.data.archives import list_unfolded_files, stamp_file
-from p2pftl.data.dicom.folder import FolderReader, ListedFile, ListedSlice
+from p2pftl.data.archives import list_unfolded_files
+from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.files import is_text_file
 from p2pftl.data.manifest import Manifest, read_manifest
-from p2pftl.data.sources.image_file import FORMATS, inspect_image
+from p2pftl.data.sources.image_file import FORMATS, PictureDecoder
 from p2pftl.data.tables import read_table
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, list_cases
 from p2pftl.data.volumes.dicom_series import identify_dicom_file, list_structure_names
@@ -179,7 +180,8 @@ def _choose_picture_window(pictures: Sequence[Path]) -> dict[str, object]:
     ranges: list[tuple[int, int]] = []
     for file in _take_sample(pictures, SAMPLED_CASES):
         with suppress(DataError):
-            ranges += filter(None, [inspect_image(file, "", stamp_file(file)).deep_range])
+            facts = PictureDecoder(size=16).decode(ListedFile(file, "")).facts
+            ranges += filter(None, [facts.deep_range])
     if not ranges:
         return {}
     low, high = np.median(ranges, axis=0)

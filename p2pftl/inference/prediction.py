@@ -14,17 +14,18 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes
-from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files, stamp_file
+from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files
 from p2pftl.data.boxes import Boxes
+from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort, Sample
-from p2pftl.data.dicom.folder import FolderReader, ListedFile
+from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import name_file_by_rank
 from p2pftl.data.findings import Reason, count_reasons, explain_omission, make_empty_error
 from p2pftl.data.slice_geometry import place_in_square
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.domains import convert_to_grey
-from p2pftl.data.sources.image_file import inspect_image, read_grey_image
+from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.volumes.cohort import VolumeCohort
@@ -179,10 +180,9 @@ def _restore_slice_boxes(header: SliceHeader, size: int, boxes: Boxes) -> Boxes:
     return header.turn.restore_boxes(shares.astype(np.float32)) * sides
 
 
-def _restore_picture_boxes(file: Path, where: str, size: int, boxes: Boxes) -> Boxes:
-    """Return boxes of the network's input in pixels of a picture that was stretched to it."""
-    width, height = inspect_image(file, where, stamp_file(file)).size
-    return (boxes / size * ((width, height) * 2)).astype(np.float32)
+def _restore_picture_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> Boxes:
+    """Return boxes of the network's input in pixels of a picture of `sides`: width and height."""
+    return (boxes / size * (sides * 2)).astype(np.float32)
 
 
 def _read_slices(path: Path, images: Any, notes: list[str]) -> _Batches:
@@ -192,13 +192,13 @@ def _read_slices(path: Path, images: Any, notes: list[str]) -> _Batches:
     files = reader.list_dicom_files(str(path), None) if has_many else [ListedFile(path, str(path))]
     file_count = len(files) + len(reader.file_omissions)
     listed = reader.read_headers(files)
-    slices = reader.check_pixels(listed)
+    slices = reader.check_pixels(listed, images["size"])
     if not slices:
         raise make_empty_error("CT slice", reader.omissions, str(path))
     reasons = [*reader.slice_omissions, *(reason for entry in slices for reason in entry.reasons)]
     notes += map(str, count_reasons(reader.file_omissions, file_count, "files"))
     notes += map(str, count_reasons(reasons, len(listed), "slices"))
-    source = Dicom(str(path), images["size"], window=tuple(images["window"]))
+    source = Dicom(str(path), images["size"], window=tuple(images["window"]), cache_folder=None)
     samples = [Sample(str(entry.file.path), entry.header.frame, 0, "") for entry in slices]
     origins = [
         _Origin(
@@ -218,16 +218,16 @@ def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
     found = list_unfolded_files(path) if is_folder(path) else [path]
     files = select_images(found, str(path), omissions, "skip")
     total, deep_range = len(files) + len(omissions), images["deep_range"] or (0, 2**16 - 1)
+    decoder = PictureDecoder(images["size"], deep_range, images["stretch"])
     for number, file in enumerate(files, 1):
-        where = name_file_by_rank(path, number, len(files))
         try:
-            pixels = read_grey_image(file, where, images["size"], deep_range, images["stretch"])
+            picture = decoder.decode(ListedFile(file, name_file_by_rank(path, number, len(files))))
         except DataError as error:
             omissions.append(explain_omission(error))
             continue
-        if np.ptp(pixels) < MIN_GREY_LEVELS:
-            faint += inspect_image(file, where, stamp_file(file)).deep_range is not None
-        restore = partial(_restore_picture_boxes, file, where, images["size"])
+        pixels = picture.arrays["grey"]
+        faint += bool(picture.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS)
+        restore = partial(_restore_picture_boxes, picture.facts.size, images["size"])
         yield (
             [_Origin({"file": str(file)}, restore)],
             Cohort(pixels[None], np.zeros(1, np.int64), "grey"),

@@ -9,18 +9,20 @@ import os
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from p2pftl import codes
-from p2pftl.data.archives import explain_other_file, list_unfolded_files, open_file, stamp_file
+from p2pftl.data.archives import explain_other_file, list_unfolded_files, open_file
+from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
+from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder
 from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
 from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_file import PREAMBLE_BYTES, begins_like_dicom, open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import name_file_by_rank
-from p2pftl.data.findings import Reason, explain_omission, make_not_a_slice_error
+from p2pftl.data.findings import Fault, Reason, explain_omission, make_not_a_slice_error
 from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import hash_pixels, is_distinctive
 from p2pftl.errors import DataError
@@ -34,22 +36,7 @@ _UNSPECIFIED = Reason(
 )
 
 
-@dataclass(frozen=True)
-class ListedFile:
-    """A file that may be DICOM.
-
-    Attributes:
-        path: the file; it can lie in a zip file
-        where: description of it, for error messages
-        row: the line of the table that names it or a folder around it
-    """
-
-    path: Path = field(repr=False)
-    where: str
-    row: ManifestRow | None = None
-
-
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class ListedSlice:
     """A CT slice of a patient.
 
@@ -74,12 +61,14 @@ class FolderReader:
         broken: "refuse" raises the error of a bad file, "skip" counts it
         assume_hu: whether values of an unspecified unit are taken for HU
         kernels: name -> group of the kernels that the user has added
+        cache: where headers and pixels are kept; by default nowhere
         file_omissions, slice_omissions: a reason for each file and each slice that was left out
     """
 
     broken: str = "refuse"
     assume_hu: bool = False
     kernels: Mapping[str, KernelGroup] = field(default_factory=dict)
+    cache: DecodeCache = field(default_factory=DecodeCache)
     file_omissions: list[Reason] = field(default_factory=list)
     slice_omissions: list[Reason] = field(default_factory=list)
 
@@ -94,12 +83,18 @@ class FolderReader:
         Raises:
             DataError: E301, E307, E308
         """
-        paths = list_unfolded_files(root)
+        paths = [Path(os.path.normpath(path)) for path in list_unfolded_files(root)]
         rows = {row.file: row for row in manifest.rows if not row.id} if manifest else {}
+        others = self.find_other_formats([path for path in paths if path not in rows])
+
+        @cache
+        def find_row(folder: Path) -> ManifestRow | None:
+            return next((rows[p] for p in (folder, *folder.parents) if p in rows), None)
+
         claims: dict[Path, ManifestRow | None] = {}
-        for path in map(Path, map(os.path.normpath, paths)):
-            row = next((rows[p] for p in (path, *path.parents) if p in rows), None)
-            if path not in rows and not claims_to_be_dicom(path):
+        for path in paths:
+            row = (rows.get(path) or find_row(path.parent)) if rows else None
+            if path in others:
                 self.file_omissions += explain_other_file(path, _NOT_DICOM)
             elif rows and row is None:
                 self.file_omissions.append(_NOT_IN_TABLE)
@@ -110,7 +105,8 @@ class FolderReader:
             for number, (path, row) in enumerate(claims.items(), 1)
         ]
         if rows:  # a line that has matched nothing is read as a file, which tells what is wrong
-            matched = {place for path in claims for place in (path, *path.parents)}
+            folders = {path.parent for path in claims}
+            matched = {*claims, *folders, *(place for path in folders for place in path.parents)}
             for path, row in rows.items():
                 if path not in matched and not os.path.isdir(path):
                     files.append(ListedFile(path, row.where, row))
@@ -121,6 +117,15 @@ class FolderReader:
             raise _make_no_file_error(root, fix)
         return files
 
+    def find_other_formats(self, paths: Sequence[Path]) -> set[Path]:
+        """Return the files of which neither suffix nor first bytes say that they are DICOM.
+
+        A file that cannot be read is not among them: `read_headers` tells what is wrong.
+        """
+        unclear = [ListedFile(path, "") for path in paths if path.suffix.lower() not in SUFFIXES]
+        claims = self.cache.index(SignatureDecoder(), unclear)
+        return {file.path for file, claim in zip(unclear, claims, strict=True) if claim is False}
+
     def read_headers(self, files: Sequence[ListedFile]) -> list[ListedSlice]:
         """Return the CT slices of patients in the files.
 
@@ -128,10 +133,12 @@ class FolderReader:
             DataError: E3xx
         """
         slices: list[ListedSlice] = []
-        for file in files:
+        results = self.cache.index(HeaderDecoder(), files)
+        for file, headers in zip(files, results, strict=True):
             try:
-                with open_slices(file.path, file.where) as (headers, _):
-                    self._check_patient_hu(headers, file.where)
+                if isinstance(headers, DataError):
+                    raise headers
+                self._check_patient_hu(headers, file.where)
             except DataError as error:
                 self.file_omissions.append(explain_omission(error, self.broken))
                 continue
@@ -174,21 +181,28 @@ class FolderReader:
                 chosen += [replace(entry, reasons=(*entry.reasons, *guess)) for entry in group]
         return chosen
 
-    def check_pixels(self, slices: Sequence[ListedSlice]) -> list[ListedSlice]:
+    def check_pixels(self, slices: Sequence[ListedSlice], size: int) -> list[ListedSlice]:
         """Return the slices whose pixels can be read and are not blank, with their fingerprints.
+
+        Args:
+            size: side in pixels at which the cache keeps the images
 
         Raises:
             DataError: E3xx
         """
-        sound = []
+        files = {entry.file.path: entry.file for entry in slices}
+        results = self.cache.index(SliceDecoder(size), [*files.values()])
+        by_path, sound = dict(zip(files, results, strict=True)), []
         for entry in slices:
-            path, where = entry.file.path, entry.file.where
-            result = inspect_pixels(path, where, stamp_file(path))[entry.header.frame]
-            if isinstance(result, DataError):
-                self.slice_omissions.append(explain_omission(result, self.broken))
+            frames = by_path[entry.file.path]
+            facts = frames if isinstance(frames, DataError) else frames[entry.header.frame]
+            if isinstance(facts, Fault):
+                facts = facts.to_error(entry.file.where)
+            if isinstance(facts, DataError):
+                self.slice_omissions.append(explain_omission(facts, self.broken))
             else:
-                reasons = (*entry.reasons, *result[1])
-                sound.append(replace(entry, fingerprint=result[0], reasons=reasons))
+                reasons = (*entry.reasons, *facts.reasons)
+                sound.append(replace(entry, fingerprint=facts.fingerprint, reasons=reasons))
         return sound
 
     def _name_kernel(self, header: SliceHeader) -> SliceHeader:

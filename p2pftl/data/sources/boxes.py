@@ -15,12 +15,12 @@ import numpy as np
 from annotated_types import Ge, Interval
 
 from p2pftl import codes
-from p2pftl.data.archives import stamp_file
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
+from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import check_missing_names
 from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
+from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.dicom.series_choice import SeriesChoice
-from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
 from p2pftl.data.files import check_regular_file, translate_os_error
@@ -30,7 +30,7 @@ from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudo
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.slice_geometry import Turn, place_in_square
 from p2pftl.data.sources.dicom import Dicom
-from p2pftl.data.sources.image_file import ImageFacts, inspect_image
+from p2pftl.data.sources.image_file import ImageFacts
 from p2pftl.data.sources.images import Images, explain_images
 from p2pftl.errors import DataError, suggest_name
 
@@ -82,7 +82,9 @@ class DicomBoxes(SiteSource):
             DataError: E301..E327, E333; E304 if the test fold is empty
         """
         catalogue = self._slices.list_samples(scanners, seed)
-        return replace(catalogue, samples=mark_test_fold(catalogue.samples, self.folds, self.fold))
+        samples = mark_test_fold(catalogue.samples, self.folds, self.fold)
+        contents = [(catalogue.checksum, boxes.tolist()) for boxes in self._read_boxes(samples)]
+        return replace(catalogue, samples=samples, checksum=hash_samples(samples, contents))
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] int16 HU.
@@ -90,16 +92,7 @@ class DicomBoxes(SiteSource):
         Raises:
             DataError: E3xx
         """
-        cohort = self._slices.read(samples)
-        headers = self._read_headers(samples)
-        wanted = {key for header in headers for key in list_box_keys(header)}
-        annotations, boxes = find_boxed_slices(self.boxes, wanted), []
-        for header in headers:
-            path = next(filter(None, map(annotations.get, list_box_keys(header))), None)
-            if path:
-                boxes.append(_read_voc_boxes(path, header, self.boxes, self.size))
-            else:
-                boxes.append(np.empty((0, 4), np.float32))
+        cohort, boxes = self._slices.read(samples), self._read_boxes(samples)
         kinds = tuple(np.ones(len(image_boxes), np.int64) for image_boxes in boxes)
         return BoxCohort(
             cohort.pixels,
@@ -111,14 +104,24 @@ class DicomBoxes(SiteSource):
             kinds=kinds,
         )
 
-    def _read_headers(self, samples: Sequence[Sample]) -> list[SliceHeader]:
-        by_file: dict[str, list[SliceHeader]] = {}
-        for number, sample in enumerate(samples, 1):
-            if sample.file not in by_file:
-                where = f"{self.path}: slice {number} of the {len(samples)} asked for"
-                with open_slices(Path(sample.file), where) as (frames, _):
-                    by_file[sample.file] = frames
-        return [by_file[sample.file][sample.index] for sample in samples]
+    def _read_boxes(self, samples: Sequence[Sample]) -> list[Boxes]:
+        """Return the boxes [k, 4] of each sample, in pixels of the resampled slice."""
+        files = {
+            s.file: ListedFile(Path(s.file), f"{self.path}: slice {k} of {len(samples)}")
+            for k, s in enumerate(samples, 1)
+        }
+        decoded = self.open_cache().load(HeaderDecoder(), [*files.values()])
+        frames = {file: entry.facts for file, entry in zip(files, decoded, strict=True)}
+        headers = [frames[sample.file][sample.index] for sample in samples]
+        wanted = {key for header in headers for key in list_box_keys(header)}
+        annotations, boxes = find_boxed_slices(self.boxes, wanted), []
+        for header in headers:
+            path = next(filter(None, map(annotations.get, list_box_keys(header))), None)
+            if path:
+                boxes.append(_read_voc_boxes(path, header, self.boxes, self.size))
+            else:
+                boxes.append(np.empty((0, 4), np.float32))
+        return boxes
 
     @property
     def _slices(self) -> Dicom:
@@ -134,6 +137,7 @@ class DicomBoxes(SiteSource):
             assume_hu=self.assume_hu,
             window=self.window,
             at_site=self.at_site,
+            cache_folder=self.cache_folder,
         )
 
 
@@ -197,14 +201,14 @@ class CocoBoxes(SiteSource):
                 where=self.annotations,
                 fix=suggest_name(missing[0], categories),
             )
-        folder = Path(self.path).expanduser()
+        folder, files = Path(self.path).expanduser(), self._list_files(listed, len(listed))
+        pictures = self.open_cache().index(self._pictures.decoder, files)
         images, facts, omissions, turns = [], [], [], []
-        for image in listed:
-            path = folder / image.file
-            where = f"{self.annotations}: image {image.index + 1} of {len(listed)}"
+        for image, file, picture in zip(listed, files, pictures, strict=True):
             try:
-                picture = inspect_image(path, where, stamp_file(path))
-                turn = self._find_box_turn(image, picture, where)
+                if isinstance(picture, DataError):
+                    raise picture
+                turn = self._find_box_turn(image, picture, file.where)
                 if picture.turn != Turn() and image.kinds:
                     turns.append(self._explain_box_turn(turn))
                 facts.append(picture)
@@ -224,13 +228,15 @@ class CocoBoxes(SiteSource):
             Sample(str(folder / image.file), image.index, min(image.kinds, default=0), key)
             for image, key in zip(images, keys, strict=True)
         )
+        samples = mark_test_fold(samples, self.folds, self.fold)
+        boxes = [(image.width, image.height, image.edges, image.kinds) for image in images]
         return Catalogue(
-            mark_test_fold(samples, self.folds, self.fold),
+            samples,
             (NO_BOX_CLASS, *classes),
             synthetic=False,
             unit="grey",
             notes=tuple(map(str, findings)),
-            checksum=hash_samples(samples, links),
+            checksum=hash_samples(samples, zip(links, boxes, strict=True)),
             identities=tuple(
                 make_identity([image.lasting_name], [link])
                 for image, link in zip(images, links, strict=True)
@@ -243,22 +249,28 @@ class CocoBoxes(SiteSource):
         Raises:
             DataError: E3xx
         """
-        images = {image.index: image for image in self._list_images()[1]}
-        pixels = self._pictures.read(samples).pixels
+        listed = self._list_images()[1]
+        images = [listed[sample.index] for sample in samples]
+        files, cache = self._list_files(images, len(listed)), self.open_cache()
+        pixels = cache.allocate((len(samples), self.size, self.size), np.uint8)
         boxes, kinds, side = [], [], np.float32(self.size)
-        for sample in samples:
-            image = images[sample.index]
-            path, where = (
-                Path(sample.file),
-                f"{self.annotations}: image {image.index + 1} of {len(images)}",
-            )
-            turn = self._find_box_turn(image, inspect_image(path, where, stamp_file(path)), where)
+        for row, picture in enumerate(cache.load(self._pictures.decoder, files)):
+            image, where = images[row], files[row].where
+            pixels[row] = picture.arrays["grey"]
+            turn = self._find_box_turn(image, picture.facts, where)
             edges = _scale_boxes(image.edges, (image.width, image.height), self.size, where)
             boxes.append(edges if turn == Turn() else turn.turn_boxes(edges / side) * side)
             kinds.append(np.array(image.kinds, np.int64))
         return BoxCohort(
             pixels, label_images(kinds), "grey", boxes=tuple(boxes), kinds=tuple(kinds)
         )
+
+    def _list_files(self, images: Sequence[_CocoImage], total: int) -> list[ListedFile]:
+        folder, table = Path(self.path).expanduser(), self.annotations
+        return [
+            ListedFile(folder / image.file, f"{table}: image {image.index + 1} of {total}")
+            for image in images
+        ]
 
     def _find_box_turn(self, image: _CocoImage, picture: ImageFacts, where: str) -> Turn:
         """Return what brings the boxes of an image onto its upright picture.
@@ -302,7 +314,7 @@ class CocoBoxes(SiteSource):
 
     @property
     def _pictures(self) -> Images:
-        return Images(self.path, size=self.size, window=self.window)
+        return Images(self.path, size=self.size, window=self.window, cache_folder=self.cache_folder)
 
     def _list_images(self) -> tuple[tuple[str, ...], list[_CocoImage]]:
         """Return the names of the categories, and all images in the order of the file."""

@@ -15,20 +15,20 @@ import numpy as np
 from annotated_types import Ge, Interval
 
 from p2pftl import codes
+from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import number_classes, unify_spellings
-from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Window, stack_targets
+from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Survey, Window, stack_targets
+from p2pftl.data.dicom.decoders import SliceDecoder
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
 from p2pftl.data.dicom.patient_ids import SHARED_ID, drop_institution, identify_patients
-from p2pftl.data.dicom.pixels import PADDING_HU, read_hounsfield
 from p2pftl.data.dicom.series_choice import SeriesChoice
-from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
 from p2pftl.data.findings import (
+    Fault,
     Finding,
     Reason,
-    Survey,
     count_reasons,
     explain_omission,
     make_empty_error,
@@ -42,11 +42,12 @@ from p2pftl.data.patients import (
     pseudonymize_keys,
 )
 from p2pftl.data.scanner import Scanner
-from p2pftl.data.slice_geometry import find_plane, fit_into_square, place_in_square
+from p2pftl.data.slice_geometry import find_plane, place_in_square
 from p2pftl.errors import DataError
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
+_LOST = Fault(codes.FRAME_COUNT_MISMATCH, "has lost slices", "run again", is_other_kind=False)
 
 LabelSource = Literal["manifest", "boxes", "manufacturer", "kernel", "kernel_group"]
 
@@ -115,7 +116,7 @@ class Dicom(SiteSource):
                 self.manifest, self.path, self.targets, allow_ids=True, at_site=self.at_site
             )
         label = self._resolve_label_source()
-        reader = FolderReader(self.broken, self.assume_hu, self.kernels)
+        reader = FolderReader(self.broken, self.assume_hu, self.kernels, self.open_cache())
         files = reader.list_dicom_files(self.path, manifest)
         file_count = len(files) + len(reader.file_omissions)
         # by their ids, so that the names of the files do not decide which of two copies stays
@@ -123,7 +124,8 @@ class Dicom(SiteSource):
         slice_count = len(slices)
         if manifest and manifest.id_field:
             slices = reader.match_ids(slices, manifest)
-        slices = reader.check_pixels(reader.choose_series(slices, self.series or SeriesChoice()))
+        slices = reader.choose_series(slices, self.series or SeriesChoice())
+        slices = reader.check_pixels(slices, self.size)
         names, slices = self._label_slices(label, slices, reader)
         if not slices:
             raise make_empty_error("CT slice", reader.omissions, self.path)
@@ -160,26 +162,26 @@ class Dicom(SiteSource):
         Raises:
             DataError: E3xx if a file has changed since `list_samples` checked it
         """
-        pixels = np.empty((len(samples), self.size, self.size), np.int16)
-        sides: list[float] = []
         rows_by_file: dict[str, list[int]] = defaultdict(list)
         for row, sample in enumerate(samples):
             rows_by_file[sample.file].append(row)
-        for file, rows in sorted(rows_by_file.items()):  # one zip file after the other
-            where = f"{self.path}: slice {rows[0] + 1} of the {len(samples)} asked for"
-            with open_slices(Path(file), where) as (headers, data):
-                for row in rows:
-                    if samples[row].index >= len(headers):
-                        raise DataError(
-                            codes.FRAME_COUNT_MISMATCH,
-                            "has lost slices",
-                            where=where,
-                            fix="run again",
-                        )
-                    header = headers[samples[row].index]
-                    hu, _ = read_hounsfield(header, data, where)
-                    pixels[row] = np.rint(fit_into_square(hu, header.extent, self.size, PADDING_HU))
-                    sides += [max(header.extent) / self.size] if header.spacing else []
+        files = [
+            ListedFile(
+                Path(file), f"{self.path}: slice {rows[0] + 1} of the {len(samples)} asked for"
+            )
+            for file, rows in rows_by_file.items()
+        ]
+        cache, sides = self.open_cache(), list[float]()
+        pixels = cache.allocate((len(samples), self.size, self.size), np.int16)
+        decoded_files = cache.load(SliceDecoder(self.size), files)
+        for file, rows, decoded in zip(files, rows_by_file.values(), decoded_files, strict=True):
+            for row in rows:
+                frame = samples[row].index
+                facts = decoded.facts[frame] if frame < len(decoded.facts) else _LOST
+                if isinstance(facts, Fault):
+                    raise facts.to_error(file.where)
+                pixels[row] = decoded.arrays["hu"][frame]
+                sides += [facts.side_mm / self.size] if facts.side_mm else []
         labels = np.array([sample.label for sample in samples], np.int64)
         pixel_mm = float(np.median(sides)) if sides else 0.0
         targets = stack_targets(samples)
@@ -274,7 +276,7 @@ class Dicom(SiteSource):
             for entry, number, patient in zip(slices, numbers, patients, strict=True)
         )
         amounts = find_amounts(self.targets, [entry.row for entry in slices if entry.row])
-        checksum = hash_samples(samples, [entry.fingerprint for entry in slices])
+        checksum = hash_samples(samples, [(s.fingerprint, s.header.extent) for s in slices])
         return Catalogue(samples, classes, False, "HU", amounts=amounts, checksum=checksum)
 
     def _explain_slice(self, entry: ListedSlice) -> Iterable[Reason]:

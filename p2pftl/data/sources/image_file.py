@@ -6,8 +6,8 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import lru_cache
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +15,7 @@ from PIL import Image, ImageOps
 
 from p2pftl import codes
 from p2pftl.data.archives import open_file
+from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.patients import hash_pixels
@@ -52,11 +53,10 @@ _COLOURED = Reason(codes.IMAGE_CONVERTED, "have colours, which become grey")
 
 @dataclass(frozen=True)
 class ImageFacts:
-    """Properties of an image, cached after its first read.
+    """Properties of an image.
 
     Attributes:
         fingerprint: what it shares with its copies only
-        is_square: whether it is as high as wide, to 1 %
         deep_range: lowest and highest stored value of a 16-bit image, None for others
         reasons: what is changed in reading it
         size: width and height in pixels after `turn`
@@ -64,59 +64,48 @@ class ImageFacts:
     """
 
     fingerprint: bytes
-    is_square: bool
     deep_range: tuple[int, int] | None
     reasons: tuple[Reason, ...]
     size: tuple[int, int]
     turn: Turn
 
-
-@lru_cache(maxsize=2**18)
-def inspect_image(path: Path, where: str, stamp: tuple[int, ...]) -> ImageFacts:
-    """Check the pixels of an image. The result is kept: a comparison plans many runs on one folder.
-
-    Args:
-        where: description of it, for error messages
-        stamp: see `stamp_file`
-
-    Raises:
-        DataError: E301, E307, E308, E315, E330 or E332
-    """
-    stored, reasons, turn = _decode_image(path, where)
-    deep_range = None if stored.dtype == np.uint8 else (int(stored.min()), int(stored.max()))
-    is_square = min(stored.shape) >= 0.99 * max(stored.shape)
-    size = stored.shape[1], stored.shape[0]
-    return ImageFacts(hash_pixels(stored), is_square, deep_range, tuple(reasons), size, turn)
+    @property
+    def is_square(self) -> bool:
+        """Whether it is as high as wide, to 1 %."""
+        return min(self.size) >= 0.99 * max(self.size)
 
 
-def read_grey_image(
-    path: Path,
-    where: str,
-    size: int,
-    deep_range: tuple[float, float] = (0, 2**16 - 1),
-    stretch: bool = True,
-) -> npt.NDArray[np.uint8]:
-    """Read one image as [size, size] uint8.
+@dataclass(frozen=True)
+class PictureDecoder(FileDecoder[ImageFacts]):
+    """Decode an image file to the array "grey", [size, size] uint8.
 
-    Args:
-        where: description of it, for error messages
+    Its errors are E301, E307, E308, E315, E330 and E332.
+
+    Attributes:
         size: side of the result in pixels
         deep_range: the values of a 16-bit image that become black and white
         stretch: whether an image that is not square is stretched, or gets a black border
-
-    Raises:
-        DataError: E301, E307, E308, E315, E330 or E332
     """
-    stored = _decode_image(path, where)[0]
-    levels = stored.astype(np.float32)
-    if stored.dtype != np.uint8:
-        black, white = deep_range
-        levels = np.clip((levels - black) * (255.0 / (white - black)), 0, 255)
-    if stretch:
-        levels = resize_to_square(levels, size)
-    else:
-        levels = fit_into_square(levels, (stored.shape[0], stored.shape[1]), size, 0)
-    return np.rint(np.clip(levels, 0, 255)).astype(np.uint8)
+
+    size: int
+    deep_range: tuple[float, float] = (0, 2**16 - 1)
+    stretch: bool = True
+    task: ClassVar[str] = "images"
+    types: ClassVar[tuple[type, ...]] = (ImageFacts, Turn)
+
+    def decode(self, item: ListedFile) -> Decoded[ImageFacts]:
+        stored, reasons, turn = _decode_image(item.path, item.where)
+        height, width = stored.shape
+        levels, own_range = stored.astype(np.float32), None
+        if stored.dtype != np.uint8:
+            own_range, (black, white) = (int(stored.min()), int(stored.max())), self.deep_range
+            levels = np.clip((levels - black) * (255.0 / (white - black)), 0, 255)
+        if self.stretch:
+            levels = resize_to_square(levels, self.size)
+        else:
+            levels = fit_into_square(levels, (height, width), self.size, 0)
+        facts = ImageFacts(hash_pixels(stored), own_range, tuple(reasons), (width, height), turn)
+        return Decoded(facts, {"grey": np.rint(np.clip(levels, 0, 255)).astype(np.uint8)})
 
 
 def _decode_image(

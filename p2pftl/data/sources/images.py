@@ -21,15 +21,14 @@ from p2pftl.data.archives import (
     list_folders,
     list_unfolded_files,
     open_file,
-    stamp_file,
 )
+from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import number_classes, simplify_spelling, unify_spellings
-from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Window, stack_targets
+from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Survey, Window, stack_targets
 from p2pftl.data.files import name_file_by_rank, natural_sort_key
 from p2pftl.data.findings import (
     Finding,
     Reason,
-    Survey,
     count_reasons,
     explain_omission,
     make_empty_error,
@@ -47,8 +46,7 @@ from p2pftl.data.sources.image_file import (
     FILE_CAP,
     FORMATS,
     ImageFacts,
-    inspect_image,
-    read_grey_image,
+    PictureDecoder,
 )
 from p2pftl.errors import DataError
 
@@ -189,14 +187,22 @@ class Images(SiteSource):
         Raises:
             DataError: E3xx if a file has changed since `list_samples` checked it
         """
-        pixels = np.empty((len(samples), self.size, self.size), np.uint8)
-        for row, sample in enumerate(samples):
-            where = f"{self.path or self.manifest}: image {row + 1} of the {len(samples)} asked for"
-            path = Path(sample.file)
-            pixels[row] = read_grey_image(path, where, self.size, self.deep_range, self.stretch)
+        root, cache = self.path or self.manifest, self.open_cache()
+        files = [
+            ListedFile(Path(sample.file), f"{root}: image {number} of the {len(samples)} asked for")
+            for number, sample in enumerate(samples, 1)
+        ]
+        pixels = cache.allocate((len(samples), self.size, self.size), np.uint8)
+        for row, decoded in enumerate(cache.load(self.decoder, files)):
+            pixels[row] = decoded.arrays["grey"]
         labels = np.array([sample.label for sample in samples], np.int64)
         targets = stack_targets(samples)
         return Cohort(pixels, labels, "grey", targets=targets, target_names=self.targets)
+
+    @property
+    def decoder(self) -> PictureDecoder:
+        """What makes the network's input of a file."""
+        return PictureDecoder(self.size, self.deep_range, self.stretch)
 
     @property
     def deep_range(self) -> tuple[float, float]:
@@ -254,12 +260,13 @@ class Images(SiteSource):
         self, rows: Sequence[ManifestRow], omissions: list[Reason]
     ) -> dict[ManifestRow, ImageFacts]:
         """Return the facts of the images that can be used, and count the others."""
-        facts = {}
-        for row in rows:
-            try:
-                facts[row] = inspect_image(row.file, row.where, stamp_file(row.file))
-            except DataError as error:
-                omissions.append(explain_omission(error, self.broken))
+        files, facts = [ListedFile(row.file, row.where) for row in rows], {}
+        results = self.open_cache().index(self.decoder, files)
+        for row, result in zip(rows, results, strict=True):
+            if isinstance(result, DataError):
+                omissions.append(explain_omission(result, self.broken))
+            else:
+                facts[row] = result
         return facts
 
     def check_contrast(self, facts: Sequence[ImageFacts], root: str) -> None:

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from p2pftl import codes
 from p2pftl.data.archives import explain_other_file, find_archive, stamp_file, unfold_archives
+from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Identity
 from p2pftl.data.dicom.folder import (
     FolderReader,
-    ListedFile,
     ListedSlice,
     claims_to_be_dicom,
     group_by_series,

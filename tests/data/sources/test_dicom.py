@@ -545,7 +545,8 @@ def test_a_file_that_may_not_be_read_is_refused(tmp_path: Path) -> None:
     if was_root:
         os.seteuid(65534)
     try:
-        catch_dicom_error(lambda: Dicom(str(root), label="kernel").list_samples({}, 0), "E307")
+        source = Dicom(str(root), label="kernel", cache_folder=None)
+        catch_dicom_error(lambda: source.list_samples({}, 0), "E307")
     finally:
         if was_root:
             os.seteuid(0)

@@ -251,8 +251,9 @@ def test_dicom_boxes_has_the_keys_that_its_errors_name_and_counts_lost_boxes(
 ) -> None:
     root = write_studies(tmp_path / "d", 4, RescaleType="US")
     (root / f"{SECRET}.dcm").write_bytes(b"")
+    box = "<bndbox><xmin>2</xmin><ymin>2</ymin><xmax>9</xmax><ymax>9</ymax></bndbox>"
     for study in (1, 2):
-        (tmp_path / f"1.2.{study}.1.1.xml").write_text("<a><object><bndbox/></object></a>")
+        (tmp_path / f"1.2.{study}.1.1.xml").write_text(f"<a><object>{box}</object></a>")
     choice = SeriesChoice(kernel="B70f")
     source = DicomBoxes(str(root), str(tmp_path), series=choice, broken="skip", assume_hu=True)
     catalogue = source.list_samples({}, 0)

@@ -11,15 +11,20 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.manifest import read_manifest
-from p2pftl.data.sources.image_file import read_grey_image
+from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError
 from p2pftl.rng import make_generator
 from tests.data.wording import has_parts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
+
+
+def read_grey_image(path, *settings):
+    return PictureDecoder(*settings).decode(ListedFile(path, "here")).arrays["grey"]
 
 
 def needs(name: str) -> pytest.MarkDecorator:
@@ -71,14 +76,14 @@ def test_class_folders_become_classes_and_pixels_come_back_as_they_were(tmp_path
 def test_every_colour_mode_becomes_the_same_grey(tmp_path: Path, mode: str) -> None:
     pattern = np.kron(np.indices((6, 6)).sum(0) % 2, np.ones((4, 4))).astype(np.uint8) * 255
     Image.fromarray(pattern).convert(mode).save(tmp_path / "a.png")
-    np.testing.assert_array_equal(read_grey_image(tmp_path / "a.png", "here", 24), pattern)
+    np.testing.assert_array_equal(read_grey_image(tmp_path / "a.png", 24), pattern)
 
 
 def test_transparent_pixels_are_black(tmp_path: Path) -> None:
     picture = np.full((24, 24, 4), 200, np.uint8)
     picture[:12, :, 3], picture[12:, :, 3] = 0, 255
     Image.fromarray(picture).save(tmp_path / "a.png")
-    seen = read_grey_image(tmp_path / "a.png", "here", 24)
+    seen = read_grey_image(tmp_path / "a.png", 24)
     assert set(seen[:12].ravel()) == {0}
     assert set(seen[12:].ravel()) == {200}
 
@@ -88,7 +93,7 @@ def test_deep_grey_is_scaled_by_the_bits_it_uses(tmp_path: Path, bits: int) -> N
     deep = np.linspace(0, 2**bits - 1, 576).astype(np.uint16).reshape(24, 24)
     Image.fromarray(deep).save(tmp_path / "a.png")
     np.testing.assert_allclose(
-        read_grey_image(tmp_path / "a.png", "here", 24, (0, 2**bits - 1)),
+        read_grey_image(tmp_path / "a.png", 24, (0, 2**bits - 1)),
         deep / (2**bits - 1) * 255,
         atol=0.51,
     )
@@ -99,9 +104,7 @@ def test_a_photograph_turned_by_its_exif_tag_is_turned_back(tmp_path: Path) -> N
     exif = Image.Exif()
     exif[0x0112] = 3
     picture.rotate(180).save(tmp_path / "a.png", exif=exif)
-    np.testing.assert_array_equal(
-        read_grey_image(tmp_path / "a.png", "here", 24), np.asarray(picture)
-    )
+    np.testing.assert_array_equal(read_grey_image(tmp_path / "a.png", 24), np.asarray(picture))
 
 
 # --- who is a patient
@@ -362,7 +365,7 @@ def test_whatever_bytes_are_flipped_only_our_own_error_escapes(tmp_path: Path) -
                 raw[at] = rng.integers(256)
             path.write_bytes(raw)
             try:
-                read_grey_image(path, "here", 16)
+                read_grey_image(path, 16)
                 outcomes["read"] += 1
             except DataError as error:
                 outcomes[error.code] += 1

@@ -1,0 +1,320 @@
+"""Keep what a decoder makes of each file, and decode only the files that are new or changed.
+
+Each result is one file, `images/DATA/DECODER/ITEM.SETTINGS` with hashes for names, and is replaced
+atomically. So processes need no lock. The heads of these files are the index: a later run lists its
+samples from them without opening the archive.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import mmap
+import os
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Generator, Iterator, Mapping, Sequence, Set
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from functools import cache
+from importlib import metadata
+from pathlib import Path
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.atomic_write import make_private_folder, write_atomically
+from p2pftl.cache_folder import get_cache_folder, make_cache_part, translate_cache_errors
+from p2pftl.data.archives import stamp_file
+from p2pftl.data.cache import entry_file
+from p2pftl.data.cache.entry_file import Array
+from p2pftl.data.cache.progress import report_progress
+from p2pftl.data.cache.workers import map_in_processes
+from p2pftl.data.findings import Fault, NotASliceError, Reason
+from p2pftl.data.manifest import ManifestRow
+from p2pftl.errors import DataError
+
+ORIGIN_FILE = "origin"  # holds the path of the data, for `p2pftl cache`
+SERIAL_SECONDS = 0.3  # about as long as it takes to start a process
+BATCH_SECONDS = 0.1  # of work that a process gets at once
+MEMORY_CAP = 2**20  # bytes of an array that `allocate` keeps in memory
+ABANDONED_SECONDS = 3600  # after which an unfinished entry is taken for that of a killed process
+_LIBRARIES = ("highdicom", "nibabel", "numpy", "pillow", "pydicom", "scipy")
+
+
+class Located(Protocol):
+    """Interface of what is decoded: a file, or the files of a volume."""
+
+    @property
+    def where(self) -> str:
+        """Description of it, for error messages."""
+        ...
+
+
+Item = TypeVar("Item", bound=Located)
+Facts = TypeVar("Facts")
+
+
+@dataclass(frozen=True)
+class Decoded(Generic[Facts]):
+    """The result of a decoder.
+
+    Attributes:
+        facts: what a listing needs to know: plain values, small arrays and `Decoder.types`
+        arrays: pixels and masks, by name; read-only when they come from the cache
+    """
+
+    facts: Facts
+    arrays: Mapping[str, Array] = field(default_factory=dict)
+
+
+class Decoder(ABC, Generic[Item, Facts]):
+    """Base of frozen dataclasses that decode files; their repr() must show all their settings.
+
+    Attributes:
+        task: what the progress bar counts, in the plural
+        types: the dataclasses in the facts, besides `Reason` and `Fault`
+    """
+
+    task: ClassVar[str] = "files"
+    types: ClassVar[tuple[type, ...]] = ()
+
+    @abstractmethod
+    def list_files(self, item: Item) -> Sequence[Path]:
+        """Return all files that `decode` reads."""
+
+    @abstractmethod
+    def decode(self, item: Item) -> Decoded[Facts]:
+        """Read an item, maybe in another process. Only a NotASliceError is kept as its result.
+
+        Raises:
+            DataError: E3xx
+        """
+
+    def describe_item(self, item: Item) -> str:
+        """Return whatever else the result depends on, besides the files and the settings."""
+        return ""
+
+
+@dataclass(frozen=True, slots=True)
+class ListedFile:
+    """A file to decode.
+
+    Attributes:
+        path: the file; it can lie in a zip file
+        where: description of it, for error messages
+        row: the line of the table that names it or a folder around it
+    """
+
+    path: Path = field(repr=False)
+    where: str
+    row: ManifestRow | None = None
+
+
+class FileDecoder(Decoder[ListedFile, Facts]):
+    """Base of decoders that read one file at a time."""
+
+    def list_files(self, item: ListedFile) -> Sequence[Path]:
+        return (item.path,)
+
+
+@dataclass(frozen=True)
+class DecodeCache:
+    """The decoded files of one data set.
+
+    Attributes:
+        data: path of the data set; None to store nothing, so that each use decodes again
+        folder: the cache; "" for that of `get_cache_folder`
+    """
+
+    data: str | None = None
+    folder: str = ""
+
+    def index(
+        self, decoder: Decoder[Item, Facts], items: Sequence[Item]
+    ) -> list[Facts | DataError]:
+        """Return the facts or the error of each item; decode and store those that are new.
+
+        Entries of files that are gone are deleted, so pass all items of a decoder at once.
+
+        Raises:
+            DataError: E307 or E509 if the cache cannot be written
+            UsageError: E610 if a process dies
+        """
+        shelf = _Shelf(self, decoder)
+        slots = [shelf.locate(item) for item in items]
+        shelf.delete_orphans({slot.name for slot in slots})
+        results = [shelf.read_facts(slot) for slot in slots]
+        missing = [row for row, result in enumerate(results) if result is _MISSING]
+        with closing(shelf.build_all([slots[row] for row in missing])) as built:
+            for done, (row, result) in enumerate(zip(missing, built, strict=True), 1):
+                if not isinstance(result, DataError):  # unpacked as in any later run
+                    result = _get_facts(entry_file.unpack_head(result, shelf.types), items[row])
+                results[row] = result
+                report_progress(decoder.task, done, len(missing))
+        return results
+
+    def load(
+        self, decoder: Decoder[Item, Facts], items: Sequence[Item]
+    ) -> Iterator[Decoded[Facts]]:
+        """Yield the result for each item; one that is missing, stale or damaged is decoded again.
+
+        Large arrays are memory-mapped.
+
+        Raises:
+            DataError: the errors of the decoder; E307 or E509 if the cache cannot be written
+        """
+        shelf = _Shelf(self, decoder)
+        for item in items:
+            slot = shelf.locate(item)
+            if (stored := shelf.read_entry(slot)) is None:
+                decoded = decoder.decode(item)
+                shelf.write(slot, decoded)
+                stored = shelf.read_entry(slot)  # so that the arrays leave the memory
+            yield stored or decoded
+
+    def allocate(self, shape: Sequence[int], dtype: npt.DTypeLike) -> Array:
+        """Return an array of zeros; a large one is memory-mapped from a file without a name.
+
+        Raises:
+            DataError: E307 or E509 if the cache cannot be written
+        """
+        size = math.prod(shape) * np.dtype(dtype).itemsize
+        if size <= MEMORY_CAP or self.data is None:
+            return np.zeros(shape, dtype)
+        with translate_cache_errors(self.folder):
+            folder = make_cache_part("images", self.folder)
+            with tempfile.TemporaryFile(dir=folder) as file:
+                # Without room reserved, a full disk would end the process by SIGBUS.
+                os.posix_fallocate(file.fileno(), 0, size)
+                return np.ndarray(shape, dtype, entry_file.map_file(file, mmap.ACCESS_WRITE))
+
+
+_MISSING: Any = object()
+
+
+@dataclass(frozen=True, slots=True)
+class _Slot(Generic[Item]):
+    """The place of an item's entry.
+
+    Attributes:
+        name: hash of its paths
+        stamp: hash of all that makes the entry stale, taken before the files are read
+    """
+
+    item: Item
+    name: str
+    stamp: str
+
+
+class _Shelf(Generic[Item, Facts]):
+    """The entries of one decoder for one data set."""
+
+    def __init__(self, cache: DecodeCache, decoder: Decoder[Item, Facts]) -> None:
+        self.cache, self.decoder = cache, decoder
+        self.types = (Reason, Fault, *decoder.types)
+        self._settings = _hash_text(repr(decoder))[:12]
+        self._origin = os.path.abspath(os.path.expanduser(cache.data or ""))
+        root = get_cache_folder(cache.folder) / "images" / _hash_text(self._origin)[:16]
+        self._folder = root / type(decoder).__name__.strip("_")
+
+    def locate(self, item: Item) -> _Slot[Item]:
+        files = self.decoder.list_files(item)
+        name = _hash_text("\0".join(map(os.path.abspath, files)), self.decoder.describe_item(item))
+        return _Slot(item, name, _stamp_files(files))
+
+    def read_facts(self, slot: _Slot[Item]) -> Any:
+        head = self._is_stored and entry_file.read_head(self._get_path(slot), self.types)
+        return _get_facts(head, slot.item) if head and head["stamp"] == slot.stamp else _MISSING
+
+    def read_entry(self, slot: _Slot[Item]) -> Decoded[Facts] | None:
+        entry = self._is_stored and entry_file.read_entry(self._get_path(slot), self.types)
+        if not entry or entry[0]["stamp"] != slot.stamp or entry[0]["fault"]:
+            return None
+        return Decoded(entry[0]["facts"], entry[1])
+
+    def build_all(self, slots: Sequence[_Slot[Item]]) -> Generator[bytes | DataError]:
+        """Build the entries here, and in other processes once it is clear that they pay."""
+        started = time.monotonic()
+        for done, slot in enumerate(slots):
+            seconds = time.monotonic() - started
+            each, left = seconds / max(done, 1), len(slots) - done
+            if done and left > 1 and min(seconds, each * left / 3) >= SERIAL_SECONDS:
+                yield from map_in_processes(self.build, slots[done:], int(BATCH_SECONDS / each) + 1)
+                return
+            yield self.build(slot)
+
+    def build(self, slot: _Slot[Item]) -> bytes | DataError:
+        """Decode and store an item, and return the head of its entry."""
+        try:
+            decoded = self.decoder.decode(slot.item)
+        except NotASliceError as error:
+            return self.write(slot, Decoded(None), Fault.from_error(error))
+        except DataError as error:  # not stored: a permission or a missing library may be mended
+            return error.with_traceback(None)
+        return self.write(slot, decoded)
+
+    def write(self, slot: _Slot[Item], decoded: Decoded[Any], fault: Fault | None = None) -> bytes:
+        files = [os.fsencode(os.path.abspath(f)) for f in self.decoder.list_files(slot.item)]
+        head = {"stamp": slot.stamp, "files": files, "facts": decoded.facts, "fault": fault}
+        pieces = entry_file.pack_entry(head, decoded.arrays if self._is_stored else {})
+        if self._is_stored:
+            with translate_cache_errors(self.cache.folder):
+                if not self._folder.is_dir():  # also after `p2pftl cache clear` during a run
+                    self._make_folder()
+                write_atomically(Path(self._get_path(slot)), pieces, mode=0o600)
+        return bytes(pieces[0])
+
+    def delete_orphans(self, used: Set[str]) -> None:
+        """Delete the entries of files that are gone, so that a deleted patient leaves no copy."""
+        with suppress(OSError):
+            for name in os.listdir(self._folder) if self._is_stored else ():
+                path = os.path.join(self._folder, name)
+                with suppress(OSError):
+                    if name.partition(".")[0] not in used and self._is_orphan(path):
+                        os.unlink(path)
+
+    def _is_orphan(self, path: str) -> bool:
+        if path.endswith(".part"):
+            return time.time() - os.stat(path).st_mtime > ABANDONED_SECONDS
+        head = entry_file.read_head(path, self.types)
+        if head is None:
+            return True
+        return bool(head["stamp"] != _stamp_files([Path(os.fsdecode(f)) for f in head["files"]]))
+
+    def _make_folder(self) -> None:
+        make_cache_part("images", self.cache.folder)
+        make_private_folder(self._folder.parent)
+        write_atomically(self._folder.parent / ORIGIN_FILE, os.fsencode(self._origin), mode=0o600)
+        make_private_folder(self._folder)
+
+    def _get_path(self, slot: _Slot[Item]) -> str:
+        return f"{self._folder}/{slot.name}.{self._settings}"
+
+    @property
+    def _is_stored(self) -> bool:
+        return self.cache.data is not None
+
+
+def _get_facts(head: Mapping[str, Any], item: Located) -> Any:
+    return head["fault"].to_error(item.where) if head["fault"] else head["facts"]
+
+
+def _stamp_files(files: Sequence[Path]) -> str:
+    return _hash_text(_hash_code(), repr([stamp_file(file) for file in files]))
+
+
+def _hash_text(*texts: str) -> str:
+    return hashlib.sha256("\n".join(texts).encode(errors="surrogatepass")).hexdigest()[:32]
+
+
+@cache
+def _hash_code() -> str:
+    """Return what changes with the readers and their libraries, even without a new release."""
+    texts = [file.read_text("utf-8") for file in sorted(Path(__file__).parents[1].rglob("*.py"))]
+    for library in _LIBRARIES:
+        with suppress(metadata.PackageNotFoundError):
+            texts.append(f"{library} {metadata.version(library)}")
+    return _hash_text(*texts)

@@ -1,0 +1,98 @@
+"""Write and read one entry of the cache: a head with facts, and raw arrays.
+
+Format: length of the head (u32), head (`pack_state`, which has a checksum), and the arrays, each
+at a multiple of ALIGNMENT. The head has the CRC-32 of each array.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import resource
+import zlib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import cache
+from typing import Any, BinaryIO
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.errors import CheckpointError
+from p2pftl.state_codec import pack_state, unpack_state
+
+Array = npt.NDArray[Any]
+
+ALIGNMENT = 64  # bytes
+MAPPED_FROM = 2**18  # bytes; smaller files are faster to read than to map
+_LENGTH_BYTES = 4
+
+
+def pack_entry(head: Mapping[str, Any], arrays: Mapping[str, Array]) -> list[bytes | memoryview]:
+    """Return the pieces of an entry; the first is what `unpack_head` reads."""
+    body: list[bytes | memoryview] = []
+    places, size = {}, 0
+    for name, array in arrays.items():
+        raw = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+        places[name] = [array.dtype.str, list(array.shape), size, zlib.crc32(raw)]
+        body += [raw, bytes(-len(raw) % ALIGNMENT)]
+        size += len(raw) + len(body[-1])
+    packed = b"".join(pack_state({**head, "arrays": places, "bytes": size}))
+    start = len(packed).to_bytes(_LENGTH_BYTES, "little") + packed
+    return [start + bytes(-len(start) % ALIGNMENT), *body]
+
+
+def unpack_head(start: bytes | memoryview, types: Iterable[type]) -> dict[str, Any]:
+    """Return the head in the first piece of `pack_entry`; `types` are its dataclasses."""
+    length = int.from_bytes(start[:_LENGTH_BYTES], "little")
+    head: dict[str, Any] = unpack_state(start[_LENGTH_BYTES : _LENGTH_BYTES + length], types)
+    return head
+
+
+def read_head(path: str, types: Iterable[type]) -> dict[str, Any] | None:
+    """Return the head of an entry without reading its arrays; None if it is missing or torn."""
+    with suppress(OSError, CheckpointError, ValueError), open(path, "rb") as file:
+        return _read_head(file, types)
+    return None
+
+
+def read_entry(path: str, types: Iterable[type]) -> tuple[dict[str, Any], dict[str, Array]] | None:
+    """Return the head and the read-only arrays of an entry; None if it is missing or damaged."""
+    with suppress(OSError, CheckpointError, ValueError), open(path, "rb") as file:
+        head = _read_head(file, types)
+        if head["bytes"] < MAPPED_FROM:
+            body = memoryview(file.read())
+        else:
+            body = memoryview(map_file(file, mmap.ACCESS_READ))[file.tell() :]
+        arrays = {}
+        for name, (dtype, shape, offset, checksum) in head["arrays"].items():
+            arrays[name] = np.ndarray(shape, np.dtype(dtype), body, offset)
+            if zlib.crc32(body[offset : offset + arrays[name].nbytes]) != checksum:
+                return None
+        return head, arrays
+    return None
+
+
+def map_file(file: BinaryIO, access: int) -> mmap.mmap:
+    """Map a whole file. The mapping outlives the file, even if that is closed and deleted."""
+    _allow_many_open_files()
+    return mmap.mmap(file.fileno(), 0, access=access)
+
+
+@cache
+def _allow_many_open_files() -> None:
+    """Lift the usual limit of 1024 open files: each mapping holds one until Python 3.13."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+def _read_head(file: BinaryIO, types: Iterable[type]) -> dict[str, Any]:
+    """Read the head, and leave the file at the first array."""
+    size, prefix = os.fstat(file.fileno()).st_size, file.read(_LENGTH_BYTES)
+    length = int.from_bytes(prefix, "little")
+    length += -(_LENGTH_BYTES + length) % ALIGNMENT
+    head = unpack_head(prefix + file.read(min(length, size)), types)
+    if size != _LENGTH_BYTES + length + head["bytes"]:
+        raise ValueError("the entry is cut short")
+    return head

@@ -1,0 +1,94 @@
+"""Decoders of DICOM files for the cache: signature, headers and pixels."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+
+from p2pftl import codes
+from p2pftl.data.archives import open_file
+from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
+from p2pftl.data.dicom.pixels import PADDING_HU, read_hounsfield
+from p2pftl.data.dicom.slice_file import PREAMBLE_BYTES, begins_like_dicom, open_slices
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.findings import Fault, Reason
+from p2pftl.data.patients import hash_pixels, is_distinctive
+from p2pftl.data.slice_geometry import fit_into_square
+from p2pftl.errors import DataError
+
+
+@dataclass(frozen=True)
+class SignatureDecoder(FileDecoder[bool]):
+    """Tell by its first bytes whether a file is DICOM."""
+
+    def decode(self, item: ListedFile) -> Decoded[bool]:
+        try:
+            with open_file(item.path, item.where, 2**31) as file:
+                return Decoded(begins_like_dicom(file.read(PREAMBLE_BYTES)))
+        except DataError as error:
+            if error.code != codes.INVALID_IMAGE_SIZE:
+                raise
+        return Decoded(False)
+
+
+@dataclass(frozen=True)
+class HeaderDecoder(FileDecoder[list[SliceHeader]]):
+    """Read the header of each CT slice in a file."""
+
+    task: ClassVar[str] = "headers"
+    types: ClassVar[tuple[type, ...]] = (SliceHeader,)
+
+    def decode(self, item: ListedFile) -> Decoded[list[SliceHeader]]:
+        with open_slices(item.path, item.where) as (headers, _):
+            return Decoded(headers)
+
+
+@dataclass(frozen=True)
+class SliceFacts:
+    """Properties of the pixels of a slice.
+
+    Attributes:
+        fingerprint: what it shares with its copies only
+        reasons: what was changed in it, or is in doubt
+        side_mm: its longer side in mm, 0 if unknown
+    """
+
+    fingerprint: bytes
+    reasons: tuple[Reason, ...]
+    side_mm: float
+
+
+@dataclass(frozen=True)
+class SliceDecoder(FileDecoder[list[SliceFacts | Fault]]):
+    """Decode the slices in a file to the array "hu", [frames, size, size] int16.
+
+    Attributes:
+        size: side of the images in pixels, after antialiased resampling
+    """
+
+    size: int
+    task: ClassVar[str] = "images"
+    types: ClassVar[tuple[type, ...]] = (SliceFacts,)
+
+    def decode(self, item: ListedFile) -> Decoded[list[SliceFacts | Fault]]:
+        facts: list[SliceFacts | Fault] = []
+        with open_slices(item.path, item.where) as (headers, data):
+            images = np.zeros((len(headers), self.size, self.size), np.int16)
+            for header, image in zip(headers, images, strict=True):
+                try:
+                    hu, reasons = read_hounsfield(header, data, item.where)
+                except DataError as error:
+                    if len(headers) == 1:
+                        raise
+                    facts.append(Fault.from_error(error))  # the other frames may be sound
+                    continue
+                # a plain slice is a copy only of one with the same UID
+                name = f"{header.instance or item.path} {header.frame} {header.patient}"
+                salt = b"" if is_distinctive(hu) else os.fsencode(name)
+                side_mm = max(header.extent) if header.spacing else 0.0
+                facts.append(SliceFacts(hash_pixels(hu) + salt, tuple(reasons), side_mm))
+                image[:] = np.rint(fit_into_square(hu, header.extent, self.size, PADDING_HU))
+        return Decoded(facts, {"hu": images})
