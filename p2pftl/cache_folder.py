@@ -13,7 +13,9 @@ from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder
 from p2pftl.errors import DataError
 
-Part = Literal["images", "features", "datasets", "synthetic"]
+Part = Literal["decoded", "features", "datasets", "synthetic"]
+SITE_CACHE = "cache"  # in the folder of a site, which uses it instead
+ORIGIN_FILE = "origin"  # in the folder of a decoded data set; holds its path
 
 
 def get_cache_folder(chosen: str = "") -> Path:
@@ -36,16 +38,17 @@ def make_cache_part(part: Part, chosen: str = "") -> Path:
 
 
 @contextmanager
-def translate_cache_errors(chosen: str = "") -> Iterator[None]:
-    """Raise DataError E509 (no space) or E307 if the cache cannot be written within the block."""
+def translate_cache_errors(chosen: str = "", action: str = "written") -> Iterator[None]:
+    """Raise DataError E509 (no space) or E307 if the cache cannot be used within the block."""
     try:
         yield
     except OSError as error:
+        folder = get_cache_folder(chosen)
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
         fix = "free some space (see p2pftl cache)" if is_full else "make it a folder of this user"
         raise DataError(
             codes.DISK_FULL if is_full else codes.PERMISSION_DENIED,
-            f"the cache cannot be written ({os.strerror(error.errno or 0).lower()})",
-            where=str(get_cache_folder(chosen)),
-            fix=fix if chosen else f"{fix}, or set P2PFTL_CACHE to another folder",
+            f"the cache cannot be {action} ({os.strerror(error.errno or 0).lower()})",
+            where=str(folder),
+            fix=f"{fix}, or set P2PFTL_CACHE" if folder == get_cache_folder() else fix,
         ) from None

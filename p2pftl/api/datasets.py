@@ -31,7 +31,7 @@ from torch.utils.data import (
 from p2pftl import codes
 from p2pftl.api import images
 from p2pftl.atomic_write import make_private_folder
-from p2pftl.cache_folder import get_cache_folder
+from p2pftl.cache_folder import make_cache_part, translate_cache_errors
 from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError
 from p2pftl.terminal_text import print_text
@@ -86,20 +86,15 @@ def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
     names = _name_twins(data)
     sites = {name: _get_dataset(data[key], f"data[{name!r}]") for key, name in names.items()}
     survey = _survey_datasets(sites)
-    root = get_cache_folder() / "datasets"
-    try:
-        make_private_folder(root)
-        with tempfile.TemporaryDirectory(dir=root) as temporary:
+    with translate_cache_errors():
+        root = make_cache_part("datasets")
+        with tempfile.TemporaryDirectory(prefix=".p2pftl-", dir=root) as temporary:
             unfinished = Path(temporary, "images")
             folder = root / _write_images(sites, survey, unfinished)
             _check_images(unfinished, survey)
             if not (folder / TABLE_FILE).exists():
                 shutil.rmtree(folder, ignore_errors=True)
                 unfinished.rename(folder)
-    except OSError as error:
-        problem = f"the copy of the images cannot be written (errno {error.errno})"
-        fix = "set P2PFTL_CACHE to another folder"
-        raise DataError(codes.PERMISSION_DENIED, problem, where=str(root), fix=fix) from None
     print_text(f"note a copy of the images is in {folder}: patient data, readable by you only")
     section = {"use": "images", "manifest": folder / TABLE_FILE, "size": survey.size}
     section |= {"classes": survey.classes, "dataset_range": survey.value_range, "split": "site"}

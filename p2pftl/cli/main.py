@@ -8,6 +8,7 @@ commands that need them.
 from __future__ import annotations
 
 import errno
+import functools
 import gc
 import os
 import re
@@ -15,7 +16,8 @@ import signal
 import sys
 import tempfile
 import traceback
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -24,15 +26,17 @@ import typer
 from typer.core import TyperGroup
 
 from p2pftl import __version__, codes
-from p2pftl.cli import audit, compare, doctor, figures, keys, models, site
+from p2pftl.cli import audit, cache, compare, doctor, figures, keys, models, site
 from p2pftl.cli.compare import ADVANCED, Executor
 from p2pftl.cli.scanner import commands as twin
+from p2pftl.data.cache.progress import watch_progress
 from p2pftl.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.optional import suggest_install
 from p2pftl.policy_files import locate_own_error
 from p2pftl.terminal_text import escape_control_characters, format_count, print_text
 
 if TYPE_CHECKING:
+    from p2pftl.report.terminal.progress_bar import ProgressBar
     from p2pftl.scenario.schema import Scenario
 
 DEBUG_VARIABLE = "P2PFTL_DEBUG"
@@ -63,6 +67,21 @@ def _hide_flag_types(command: Any, ctx: Any) -> None:
         _hide_flag_types(subcommand, ctx)
 
 
+@contextmanager
+def _show_reading() -> Iterator[None]:
+    """Show a progress bar while files are decoded, unless the command has a view of its own."""
+    with ExitStack() as stack:
+
+        @functools.cache
+        def open_bar() -> ProgressBar:
+            from p2pftl.report.terminal.progress_bar import ProgressBar
+
+            return stack.enter_context(closing(ProgressBar()))
+
+        with watch_progress(lambda *progress: open_bar().show_progress(*progress)):
+            yield
+
+
 class ErrorHandlingGroup(TyperGroup):
     """Command group that reports every error in one line and with an exit code."""
 
@@ -72,7 +91,8 @@ class ErrorHandlingGroup(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         try:
-            code = super().invoke(ctx)
+            with _show_reading():
+                code = super().invoke(ctx)
             _flush_stdout()
         except P2pftlError as error:
             _print_error(str(error))
@@ -473,6 +493,7 @@ for panel, commands in {
 }.items():
     for command in commands:
         app.command(rich_help_panel=panel)(command)
+app.add_typer(cache.app, name="cache", rich_help_panel="Privacy and security")
 app.add_typer(site.app, name="site", rich_help_panel=site.PANEL)
 app.add_typer(twin.app, name="twin", rich_help_panel="Monitor scanners")
 

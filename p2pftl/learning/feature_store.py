@@ -14,9 +14,8 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load, save
 from torch import Tensor
 
-from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
-from p2pftl.errors import DataError
+from p2pftl.cache_folder import translate_cache_errors
 
 ENTRY_BYTES = 400  # what Python needs for a tensor and its key, beside the values
 
@@ -87,22 +86,16 @@ class DiskStore:
         """Write the features of some images as one file.
 
         Raises:
-            DataError: E310 if the folder cannot be written
+            DataError: E307 or E509 if the cache cannot be written
         """
         keys = torch.tensor([list(key) for key in features], dtype=torch.uint8)
         content = save({"keys": keys, "features": torch.stack([*features.values()]).contiguous()})
         file = self._folder / f"{hashlib.sha256(content).hexdigest()}.safetensors"
-        try:
-            make_private_folder(self._folder.parent)
-            make_private_folder(self._folder)
+        cache = self._folder.parents[1]
+        with translate_cache_errors(str(cache)):
+            for folder in (cache, self._folder.parent, self._folder):
+                make_private_folder(folder)
             write_atomically(file, content, mode=0o600)
-        except OSError as error:
-            raise DataError(
-                codes.PERMISSION_DENIED,
-                f"the feature cache cannot be written ({error.strerror})",
-                where=str(self._folder.parent),
-                fix="free some space, set P2PFTL_CACHE, or set feature_cache.disk: false",
-            ) from None
 
     def _list_keys(self, file: Path) -> list[bytes]:
         if file not in self._index:

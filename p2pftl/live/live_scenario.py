@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl import codes
+from p2pftl.cache_folder import SITE_CACHE
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.live.membership.consent import LOCAL_KEYS
@@ -32,7 +33,6 @@ SIMULATED_KEYS = ("incidents", "attacks", "links", "device", "arrivals", "local_
 ASYNCHRONOUS_DEADLINE = 60.0  # s; nobody waits, so it only says when a site counts as absent
 ROUND_TRIPS_PER_DEADLINE = 6  # three roll calls of secure aggregation fit into one deadline
 OUTLINED_ROUNDS = 1000
-SITE_CACHE = "cache"
 
 
 def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:

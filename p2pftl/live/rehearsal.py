@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
+from p2pftl.data.cache.progress import watch_progress
 from p2pftl.live.live_run import Hosts, LiveResults, open_hosts
 from p2pftl.live.live_scenario import load_values, make_live_factory, make_live_values, outline_plan
 from p2pftl.live.membership.cards import MemberList, Members
@@ -119,7 +120,7 @@ def _prepare(
     interrupts: InterruptHandler,
     stack: ExitStack,
 ) -> tuple[Plan, Hosts]:
-    with interrupts.allow_interrupts():
+    with interrupts.allow_interrupts(), watch_progress(view.show_progress):
         view.show_status("reading the scenario's data")
         federation = build_federation(scenario)
         federation = federation.prepare_data(lambda *done: view.show_progress("studies", *done))

@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
+from p2pftl.cache_folder import SITE_CACHE
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.site import get_declared_classes, list_site_samples, split_site
@@ -48,13 +49,14 @@ class SitePlan:
 
 
 def load_site_scenario(
-    values: Mapping[str, Any], path: Path, files: Mapping[str, str] | None = None
+    values: Mapping[str, Any], path: Path, files: Mapping[str, str] | None = None, cache: str = ""
 ) -> Scenario:
     """Load the scenario of the terms for one site.
 
     Args:
         path: see `load_values`
         files: the site's values for DATA_KEYS; None to load it without data
+        cache: the site's folder for decoded images
 
     Raises:
         P2pftlError: if it cannot be used at a site
@@ -73,7 +75,7 @@ def load_site_scenario(
         problem = "no site sees all targets, so the scenario must give their scale"
         fix = "set task.mean and task.deviation"
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where="task", fix=fix)
-    source = replace(scenario.data.source, at_site=True)  # type: ignore[type-var]
+    source = replace(scenario.data.source, at_site=True, cache_folder=cache)  # type: ignore[type-var]
     return replace(scenario, data=replace(scenario.data, source=source))
 
 
@@ -111,9 +113,10 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
     path, values = folder / TERMS_FOLDER / SCENARIO_ENTRY, file.scenario.value
     values = values | {"compute": values["compute"] | {"device": site.config.device}}
     federations = {"": build_site_federation(load_site_scenario(values, path))}
+    cache = str(site.folder.absolute() / SITE_CACHE)
     for name, twin in site.config.twins.items():
         try:
-            scenario = load_site_scenario(values, path, locate_data(twin, values["data"]))
+            scenario = load_site_scenario(values, path, locate_data(twin, values["data"]), cache)
             federations[name] = _split_data(scenario, site, name)
         except P2pftlError as error:
             raise type(error)(

@@ -15,6 +15,7 @@ import psutil
 
 from p2pftl import codes, events
 from p2pftl.atomic_write import write_atomically
+from p2pftl.data.cache.progress import watch_progress
 from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.live.admission import Admission
 from p2pftl.live.live_run import Hosts, LiveResults, open_hosts
@@ -101,7 +102,7 @@ def _prepare(
     stack: ExitStack,
 ) -> tuple[SitePlan | None, Hosts]:
     site, file = admission.site, admission.file
-    with interrupts.allow_interrupts():
+    with interrupts.allow_interrupts(), watch_progress(view.show_progress):
         check_disk(admission)
         if not site.config.seats:
             return None, Hosts({})

@@ -18,6 +18,7 @@ from typing import Any
 
 from p2pftl import __version__, codes
 from p2pftl.cpu_count import count_usable_cores
+from p2pftl.data.cache.progress import watch_progress
 from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.events import Event, RoundDone, RunPlanned, SinkPolicy
 from p2pftl.protocol.security.key_files import open_key_folder
@@ -48,7 +49,7 @@ from p2pftl.runner.source_task import SourceStage
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import Plan, add_network
-from p2pftl.scenario.pretraining import describe_feature_folder, pin_scenario
+from p2pftl.scenario.pretraining import describe_cache, pin_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
 from p2pftl.simulation import processes
@@ -249,7 +250,7 @@ class _ScenarioRun:
         with ExitStack() as display:
             with block_signals():
                 display.enter_context(self.view)
-            with self.interrupts.allow_interrupts():
+            with self.interrupts.allow_interrupts(), watch_progress(self.view.show_progress):
                 self.view.show_status("reading the scenario's data")
                 federation = self.federation or build_federation(self.scenario)
                 _check_key_files(federation)  # before the data, which may take long
@@ -344,7 +345,7 @@ class _ScenarioRun:
             logs.close()
         except P2pftlError as error:
             outcome.notes.append(str(error))
-        outcome.notes += filter(None, [describe_feature_folder(plan.scenario, plan.layout)])
+        outcome.notes += filter(None, [describe_cache(plan.scenario, plan.layout)])
         if not (self.scenario.local_baseline and outcome.ran_to_end):
             return outcome, None
         self.view.show_status("running the local-only baseline")
@@ -554,8 +555,8 @@ def show_plan(scenario: Scenario) -> int:
     security = f"{scenario.security.describe()}; update filter {'on' if filters else 'off'}"
     method = describe_method(dump_method(scenario))
     print_plan(create_planned_event(plan), method=method, packing=packing, security=security)
-    if features := describe_feature_folder(scenario, plan.layout):
-        print_text(features)
+    if cache := describe_cache(scenario, plan.layout):
+        print_text(cache)
     return DONE
 
 

@@ -7,7 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from p2pftl.cache_folder import get_cache_folder
 from p2pftl.data.cohort import SiteSource
+from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec, find_feature_folder
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.transfer import PartialTransfer
@@ -74,14 +76,18 @@ def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> dict[st
     return {"weights": weights, **({"notes": notes} if notes else {})}
 
 
-def describe_feature_folder(scenario: Scenario, layout: ParameterLayout) -> str:
-    """Return where features of the images will be kept, "" if none will."""
-    folder = find_feature_folder(scenario.model, scenario.feature_cache)
-    plan = scenario.transfer.plan(0, layout)
-    trains_head = set(plan.phases[0].trained) <= {*layout.names_in_groups(layout.depth - 1)}
-    if folder is None or not trains_head:
-        return ""
-    return f"features of the images are computed once, and kept in {folder} (patient data)"
+def describe_cache(scenario: Scenario, layout: ParameterLayout) -> str:
+    """Return what a run keeps of the images in the cache, and where; "" for nothing."""
+    source = scenario.data.source
+    sources = (
+        [d.source for d in source.domains.values()] if isinstance(source, Domains) else [source]
+    )
+    kept = ["decoded images"] * any(isinstance(one, SiteSource) for one in sources)
+    trained = set(scenario.transfer.plan(0, layout).phases[0].trained)
+    if trained <= {*layout.names_in_groups(layout.depth - 1)}:
+        kept += ["features"] * bool(find_feature_folder(scenario.model, scenario.feature_cache))
+    place = f"are kept in {get_cache_folder()} (patient data; see p2pftl cache)"
+    return f"{' and '.join(kept)} {place}" if kept else ""
 
 
 def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:

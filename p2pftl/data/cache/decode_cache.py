@@ -1,6 +1,6 @@
 """Keep what a decoder makes of each file, and decode only the files that are new or changed.
 
-Each result is one file, `images/DATA/DECODER/ITEM.SETTINGS` with hashes for names, and is replaced
+Each result is one file, `decoded/DATA/DECODER/ITEM.SETTINGS` with hashes for names, and is replaced
 atomically. So processes need no lock. The heads of these files are the index: a later run lists its
 samples from them without opening the archive.
 """
@@ -26,7 +26,12 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.atomic_write import make_private_folder, write_atomically
-from p2pftl.cache_folder import get_cache_folder, make_cache_part, translate_cache_errors
+from p2pftl.cache_folder import (
+    ORIGIN_FILE,
+    get_cache_folder,
+    make_cache_part,
+    translate_cache_errors,
+)
 from p2pftl.data.archives import stamp_file
 from p2pftl.data.cache import entry_file
 from p2pftl.data.cache.entry_file import Array
@@ -36,8 +41,8 @@ from p2pftl.data.findings import Fault, NotASliceError, Reason
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.errors import DataError
 
-ORIGIN_FILE = "origin"  # holds the path of the data, for `p2pftl cache`
 SERIAL_SECONDS = 0.3  # about as long as it takes to start a process
+QUIET_SECONDS = 1.0  # without a progress bar, which would only flicker for a few files
 BATCH_SECONDS = 0.1  # of work that a process gets at once
 MEMORY_CAP = 2**20  # bytes of an array that `allocate` keeps in memory
 ABANDONED_SECONDS = 3600  # after which an unfinished entry is taken for that of a killed process
@@ -148,12 +153,14 @@ class DecodeCache:
         shelf.delete_orphans({slot.name for slot in slots})
         results = [shelf.read_facts(slot) for slot in slots]
         missing = [row for row, result in enumerate(results) if result is _MISSING]
+        started = time.monotonic()
         with closing(shelf.build_all([slots[row] for row in missing])) as built:
             for done, (row, result) in enumerate(zip(missing, built, strict=True), 1):
                 if not isinstance(result, DataError):  # unpacked as in any later run
                     result = _get_facts(entry_file.unpack_head(result, shelf.types), items[row])
                 results[row] = result
-                report_progress(decoder.task, done, len(missing))
+                if time.monotonic() - started > QUIET_SECONDS:
+                    report_progress(f"reading {decoder.task}", done, len(missing))
         return results
 
     def load(
@@ -185,7 +192,7 @@ class DecodeCache:
         if size <= MEMORY_CAP or self.data is None:
             return np.zeros(shape, dtype)
         with translate_cache_errors(self.folder):
-            folder = make_cache_part("images", self.folder)
+            folder = make_cache_part("decoded", self.folder)
             with tempfile.TemporaryFile(dir=folder) as file:
                 # Without room reserved, a full disk would end the process by SIGBUS.
                 os.posix_fallocate(file.fileno(), 0, size)
@@ -217,7 +224,7 @@ class _Shelf(Generic[Item, Facts]):
         self.types = (Reason, Fault, *decoder.types)
         self._settings = _hash_text(repr(decoder))[:12]
         self._origin = os.path.abspath(os.path.expanduser(cache.data or ""))
-        root = get_cache_folder(cache.folder) / "images" / _hash_text(self._origin)[:16]
+        root = get_cache_folder(cache.folder) / "decoded" / _hash_text(self._origin)[:16]
         self._folder = root / type(decoder).__name__.strip("_")
 
     def locate(self, item: Item) -> _Slot[Item]:
@@ -285,7 +292,7 @@ class _Shelf(Generic[Item, Facts]):
         return bool(head["stamp"] != _stamp_files([Path(os.fsdecode(f)) for f in head["files"]]))
 
     def _make_folder(self) -> None:
-        make_cache_part("images", self.cache.folder)
+        make_cache_part("decoded", self.cache.folder)
         make_private_folder(self._folder.parent)
         write_atomically(self._folder.parent / ORIGIN_FILE, os.fsencode(self._origin), mode=0o600)
         make_private_folder(self._folder)

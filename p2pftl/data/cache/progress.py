@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 ShowProgress = Callable[[str, int, int], None]
-"""Called with what is counted ("slices"), the number of finished items and their total."""
+"""Called with the task ("reading headers"), the number of finished items and their total."""
 
 _show: ContextVar[ShowProgress | None] = ContextVar("show_progress", default=None)
 

@@ -81,7 +81,7 @@ class PlainDisplay:
         self._notes_seen = 0
         self._pending_note: TickerNote | None = None
         self._status = ""
-        self._progress_quarter = 0
+        self._progress_quarters: dict[str, int] = {}
 
     def __call__(self, event: Event) -> None:
         run_state = self.run_state
@@ -122,8 +122,8 @@ class PlainDisplay:
 
     def show_progress(self, task: str, done: int, total_count: int) -> None:
         quarter = 4 * done // total_count if total_count else 4
-        if quarter > self._progress_quarter:
-            self._progress_quarter = quarter
+        if quarter > self._progress_quarters.get(task, 0):
+            self._progress_quarters[task] = quarter
             self._print_line(f"{task} {done}/{total_count}")
 
     def show_dashboard_url(self, url: str) -> None:

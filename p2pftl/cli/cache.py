@@ -1,0 +1,96 @@
+"""Define the `cache` command: list and clear the decoded images and their features."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import Annotated, get_args
+
+import typer
+
+from p2pftl import codes
+from p2pftl.cache_folder import SITE_CACHE, Part, get_cache_folder
+from p2pftl.errors import UsageError
+from p2pftl.terminal_text import print_text
+
+CONTENTS = {
+    "decoded": "images and headers",
+    "features": "outputs of frozen backbones",
+    "datasets": "copies of datasets from Python",
+    "synthetic": "synthetic CT",
+}
+
+app = typer.Typer(help="List or clear the cache of decoded images and features (patient data).")
+
+SiteOption = Annotated[
+    Path | None,
+    typer.Option("--site", metavar="DIR", help="Use the cache of this site.", show_default=False),
+]
+
+
+@app.callback(invoke_without_command=True)
+def _list_by_default(context: typer.Context, site: SiteOption = None) -> None:
+    context.obj = site
+    if context.invoked_subcommand is None:
+        show(context, site)
+
+
+@app.command("list")
+def show(context: typer.Context, site: SiteOption = None) -> None:
+    """Show where the cache is, and what it holds; the default."""
+    from p2pftl.data.cache.inventory import list_cache
+    from p2pftl.results.formatting import format_bytes
+
+    folder = _locate_cache(site or context.obj)
+    items = list_cache(folder)
+    total = format_bytes(sum(item.size for item in items)) if items else "empty"
+    print_text(f"{get_cache_folder(folder)}: {total}")
+    for item in items:
+        day = time.strftime("%Y-%m-%d", time.localtime(item.written))
+        content = item.origin or CONTENTS[item.part]
+        content += " (no longer there)" * bool(item.origin and not os.path.exists(item.origin))
+        print_text(f"  {item.part:<9}  {format_bytes(item.size):>7}  {day}  {content}")
+    if any(item.part != "synthetic" for item in items):
+        print_text("This is patient data, readable by you only. `p2pftl cache clear` deletes it.")
+
+
+@app.command()
+def clear(
+    context: typer.Context,
+    what: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[PART|DATA]",
+            help=f"Only one of {', '.join(CONTENTS)}; or the decoded files of this data set.",
+            show_default=False,
+        ),
+    ] = None,
+    site: SiteOption = None,
+) -> None:
+    """Delete the cache, or a part of it. Your own files are not touched."""
+    from p2pftl.data.cache.inventory import delete_item, list_cache
+    from p2pftl.results.formatting import format_bytes
+
+    folder = _locate_cache(site or context.obj)
+    items = everything = list_cache(folder)
+    if what in get_args(Part):
+        items = [item for item in items if item.part == what]
+    elif what is not None:
+        place = os.path.realpath(os.path.expanduser(what))
+        items = [item for item in items if item.origin and os.path.realpath(item.origin) == place]
+        if not items:
+            problem, fix = "is neither a part nor a data set of the cache", "see p2pftl cache"
+            raise UsageError(codes.INVALID_OPTIONS, problem, where=what, fix=fix)
+    for item in items:
+        delete_item(item, folder)
+    size = format_bytes(sum(item.size for item in items))
+    print_text(f"deleted {size} from {get_cache_folder(folder)}")
+    if any(item.part == "features" for item in everything if item not in items):
+        print_text("features are patient data too; `p2pftl cache clear features` deletes them")
+
+
+def _locate_cache(site: Path | None) -> str:
+    if site is not None and not site.is_dir():
+        raise UsageError(codes.INVALID_SITE, "no such folder", where=str(site), fix="check --site")
+    return str(site / SITE_CACHE) if site else ""

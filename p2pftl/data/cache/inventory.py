@@ -1,0 +1,85 @@
+"""List and delete what the cache holds."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import get_args
+
+from p2pftl.cache_folder import ORIGIN_FILE, Part, get_cache_folder, translate_cache_errors
+
+# The cache may have been placed in a folder that has other `datasets` or `features`.
+_OWN_NAME = re.compile(r"[0-9a-f]{16,}|\.p2pftl-.*")
+
+
+@dataclass(frozen=True)
+class CacheItem:
+    """Folders of the cache that are listed and deleted together.
+
+    Attributes:
+        origin: path of the data set whose decoded files they hold, "" in the other parts
+        size: bytes on the disk
+        written: time of the last change, in seconds since 1970
+    """
+
+    part: str
+    origin: str
+    paths: tuple[Path, ...]
+    size: int
+    written: float
+
+
+def list_cache(folder: str = "") -> list[CacheItem]:
+    """Return an item for each decoded data set, and for each other part that is not empty.
+
+    Args:
+        folder: the cache; "" for that of `get_cache_folder`
+
+    Raises:
+        DataError: E307 if it belongs to another user
+    """
+    groups: dict[tuple[str, str], list[Path]] = {}
+    for part in get_args(Part):
+        with translate_cache_errors(folder, "read"), suppress(FileNotFoundError):
+            for path in sorted((get_cache_folder(folder) / part).iterdir()):
+                if _OWN_NAME.fullmatch(path.name):
+                    groups.setdefault((part, _read_origin(path)), []).append(path)
+    items = []
+    for (part, origin), paths in groups.items():
+        files = [status for path in paths for status in _stat_files(path)]
+        size = sum(status.st_blocks * 512 for status in files)
+        written = max((status.st_mtime for status in files), default=0.0)
+        items.append(CacheItem(part, origin, tuple(paths), size, written))
+    return items
+
+
+def delete_item(item: CacheItem, folder: str = "") -> None:
+    """Delete an item of `list_cache`; a run that still needs it makes it again.
+
+    Raises:
+        DataError: E307 if that is not permitted
+    """
+    for path in item.paths:
+        with translate_cache_errors(folder, "cleared"), suppress(FileNotFoundError):
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+
+
+def _read_origin(path: Path) -> str:
+    with suppress(OSError):
+        return os.fsdecode((path / ORIGIN_FILE).read_bytes())
+    return ""
+
+
+def _stat_files(path: Path) -> Iterator[os.stat_result]:
+    below = (os.path.join(place, name) for place, _, names in os.walk(path) for name in names)
+    for file in (path, *below):
+        with suppress(FileNotFoundError):  # a run may be writing
+            yield os.lstat(file)
