@@ -24,7 +24,8 @@ class Watched:
 
     spoke: first output; appeared: when the awaited file was there; memory: highest sum of
     proportional set sizes, bytes, 0 if it was not asked for; resident: likewise the peak resident
-    set size of the largest process; samples: (time, processor use of every process of the tree).
+    set size of the largest process; anonymous: the highest sum of memory that no file backs;
+    samples: (time, processor use of every process of the tree).
     """
 
     started: float
@@ -35,6 +36,7 @@ class Watched:
     output: str = ""
     memory: int = 0
     resident: int = 0
+    anonymous: int = 0
     samples: list[tuple[float, Sample]] = field(default_factory=list)
 
     def cpu(
@@ -137,7 +139,7 @@ def _listen(descriptor: int, seen: Watched) -> None:
 
 def _sample(root: int, seen: Watched, memory: bool) -> None:
     sample: Sample = {}
-    total = 0
+    total = anonymous = 0
     for pid in _family(root):
         with suppress(OSError, ValueError, IndexError):  # it may end while it is looked at
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -152,9 +154,10 @@ def _sample(root: int, seen: Watched, memory: bool) -> None:
             if memory:
                 # Pss: memory shared by n processes counts one nth for each.
                 total += _read_bytes(f"/proc/{pid}/smaps_rollup", "Pss:")
+                anonymous += _read_bytes(f"/proc/{pid}/status", "RssAnon:")
                 seen.resident = max(seen.resident, _read_bytes(f"/proc/{pid}/status", "VmHWM:"))
     seen.samples.append((time.monotonic(), sample))
-    seen.memory = max(seen.memory, total)
+    seen.memory, seen.anonymous = max(seen.memory, total), max(seen.anonymous, anonymous)
 
 
 def _read_bytes(file: str, key: str) -> int:
