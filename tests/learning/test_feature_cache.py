@@ -232,7 +232,7 @@ def test_features_of_a_body_that_was_trained_stay_off_the_disk(tmp_path: Path) -
 
 def test_a_folder_that_cannot_be_written_is_one_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(DataError, match=r"feature_cache\.disk"):
+    with pytest.raises(DataError, match="E307"):
         run_on_disk(tmp_path / "file" / "features")
 
 
