@@ -29,3 +29,8 @@ def print_text(text: str, file: TextIO | None = None) -> None:
 def format_count(count: int, singular: str) -> str:
     """Format a number of things: "1 twin", "8 twins", "1,024 messages"."""
     return f"{count:,} {singular}{'' if count == 1 else 's'}"
+
+
+def rename_patients(text: str, group: str) -> str:
+    """Return a sentence about patients in terms of `Catalogue.group`: "6 test blocks"."""
+    return re.sub(r"\bpatient(?=s?\b)", group, text)

@@ -91,6 +91,7 @@ def audit_run(
     is_member = np.concatenate([twins[name].is_member for name in models])
     document = _measure_attacks(scores, is_member, summary.get("privacy"))
     document |= {"digest": summary["digest"], "shadows": shadows}
+    document["group"] = plan.catalogue.group
     document["notes"] = list(_list_notes(plan, document))
     try:
         write_atomically(run / AUDIT_FILE, json.dumps(document, indent=2) + "\n")
@@ -188,5 +189,5 @@ def _list_notes(plan: Plan, document: Mapping[str, Any]) -> Iterator[str]:
         yield "the non-members had a say in the models (gate or stop), so attacks may be too weak"
     if document["shadows"] and (scenario.knowledge or scenario.arrivals):
         yield "shadow models learn without `knowledge` and `arrivals`, so that attack may be weak"
-    if scenario.privacy and scenario.privacy.unit == "image":
-        yield "the audit is about patients, who lose more than epsilon if they have several images"
+    if scenario.privacy and scenario.privacy.unit == "image" != (group := plan.catalogue.group):
+        yield f"the audit is about {group}s, which lose more than epsilon if they have many images"

@@ -25,6 +25,9 @@ ProgressCallback = Callable[[int, int], None]
 Window = tuple[float, Annotated[float, Gt(0)]]
 """Centre and width in HU of the values that a network can tell apart."""
 
+Group = Literal["patient", "block", "image"]
+"""What a split never divides."""
+
 ImageLocation = tuple[str, int, str]
 """File, frame or row in the file, and part of the archive ("" for other files)."""
 
@@ -84,6 +87,8 @@ class Catalogue:
         classes_by_twin: twin -> its class names, if the twins have different label sets
         amounts: those of `classes` whose targets are other numbers than 0 and 1
         checksum: of pixels, labels and patients, wherever the files lie; "" if not known
+        group: what `Sample.patient` stands for: a patient, or for want of patients a block of
+            neighbouring images or a single image
         identities: one for each sample; may be empty unless it is the catalogue of one site
 
     Raises:
@@ -98,6 +103,7 @@ class Catalogue:
     classes_by_twin: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     amounts: tuple[str, ...] = ()
     checksum: str = ""
+    group: Group = "patient"
     identities: tuple[Identity, ...] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:

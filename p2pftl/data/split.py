@@ -450,7 +450,7 @@ def _draw_test_patients(
                 codes.TOO_FEW_PATIENTS,
                 f"{name} has {len(group)} patient, who cannot be both trained on and tested on",
                 where="data.split",
-                fix="add patients, or set data.block: slice blocks as patients (optimistic scores)",
+                fix="add patients, or split them by data.block (optimistic scores)",
             )
         count = min(max(round(fraction * len(group)), 1), len(group) - 1) if fraction > 0 else 0
         queues: dict[int, list[str]] = defaultdict(list)

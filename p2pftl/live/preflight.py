@@ -134,8 +134,9 @@ def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding
     shard, classes = plan.shards[name], plan.catalogue.classes
     parts = {"training": shard.train, "validation": shard.validation, "test": shard.test}
     counts = ", ".join(f"{len(samples):,} {part}" for part, samples in parts.items())
-    patients = format_count(len({sample.patient for sample in plan.catalogue.samples}), "patient")
-    yield Finding(name, f"{counts} images of {patients}; {', '.join(classes)}")
+    groups = len({sample.patient for sample in plan.catalogue.samples})
+    owners = f" of {format_count(groups, plan.catalogue.group)}" * (plan.catalogue.group != "image")
+    yield Finding(name, f"{counts} images{owners}; {', '.join(classes)}")
     yield from (Finding(name, note, "note") for note in plan.catalogue.notes)
     keys = KeyFolder(admission.members.make_key_ring(), folder=admission.site.keys_folder)
     outline, folder = admission.file.terms.outline, admission.site.folder

@@ -156,9 +156,11 @@ def plan_site(
         for sample in plan.catalogue.samples
     ]
     notes = [f"{name}: {note}" for name, plan in twins.items() for note in plan.catalogue.notes]
+    groups = {plan.catalogue.group for plan in twins.values()}
+    catalogue = replace(dataless.catalogue, group=groups.pop() if len(groups) == 1 else "block")
     whole = replace(
         dataless,
-        catalogue=replace(dataless.catalogue, samples=tuple(samples), notes=tuple(notes)),
+        catalogue=replace(catalogue, samples=tuple(samples), notes=tuple(notes)),
         acquired_shards={name: plan.shards[name] for name, plan in twins.items()},
     )
     return SitePlan(whole, twins, dataless)
@@ -195,7 +197,8 @@ def _split_data(scenario: Scenario, site: Site, name: str) -> Federation:
         with translate_disk_errors("the split"):
             write_atomically(file, json.dumps(record), mode=0o600, durable=True)
     if (tested := len({sample.patient for sample in shard.test})) < FEW_TEST_PATIENTS:
-        problem = f"only {format_count(tested, 'test patient')}: its scores are very uncertain"
+        count = format_count(tested, f"test {catalogue.group}")
+        problem = f"only {count}: its scores are very uncertain"
         note = str(Finding(codes.TOO_FEW_PATIENTS, problem))
         catalogue = replace(catalogue, notes=(*catalogue.notes, note))
     return build_site_federation(scenario, catalogue, {name: replace(shard, own_test=())})

@@ -89,6 +89,11 @@ def format_setting(value: Any) -> str:
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
+def get_group(data: Mapping[str, Any]) -> str:
+    """Return what the facts on the data count as "patients": "patient", "block" or "image"."""
+    return str(data.get("group", "patient"))
+
+
 def format_test_sets(data: Mapping[str, Any]) -> str:
     """Describe who the models are tested on; "" if every twin has a domain of its own.
 
@@ -100,9 +105,9 @@ def format_test_sets(data: Mapping[str, Any]) -> str:
     own, left_out = data["tests"]["own"].values(), data["tests"]["left_out"]
     fewest, most = min(own), max(own)
     each = f"{fewest}" if fewest == most else f"{fewest} to {most}"
-    text = f"{format_count(sum(own), 'patient')} of all sites, {each} of each"
+    text = f"{format_count(sum(own), get_group(data))} of all sites, {each} of each"
     if fewest < MIN_SITE_TEST_PATIENTS:
-        text += " (too few to judge a single site: give more patients, or a larger data.test)"
+        text += " (too few to judge a single site: give more data, or a larger data.test)"
     if not left_out:
         return f"{text}; no site is left out of training (data.left_out_sites)"
     sites = ", ".join(f"{count} of {site}" for site, count in left_out.items())

@@ -9,6 +9,7 @@ from typing import Any
 from p2pftl import codes
 from p2pftl.results.formatting import format_count
 from p2pftl.results.run_state import RunState
+from p2pftl.terminal_text import rename_patients
 
 AUDIT_FILE = "audit.json"
 ATTACK_HEADINGS = ("attack", "AUC", "TPR at 1 % FPR", "epsilon >=")
@@ -140,18 +141,21 @@ def list_attack_rows(audit: Mapping[str, Any]) -> list[list[str]]:
 
 def describe_audit(audit: Mapping[str, Any]) -> str:
     """Say who was attacked."""
-    return (
+    text = (
         f"membership inference on the final models: {audit['members']} training patients against"
         f" {audit['non_members']} validation patients of the same twins, {audit['shadows']} shadow"
         " models, 95 % intervals"
     )
+    return rename_patients(text, audit["group"])
 
 
 def breaks_claim(audit: Mapping[str, Any]) -> bool:
     """Return whether an audit found a larger epsilon for a patient than the run claims."""
     claimed = audit["claimed"]
     return bool(
-        claimed and claimed["unit"] == "patient" and audit["epsilon_bound"] > claimed["epsilon"]
+        claimed
+        and claimed["unit"] == audit["group"]
+        and audit["epsilon_bound"] > claimed["epsilon"]
     )
 
 

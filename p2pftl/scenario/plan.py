@@ -170,7 +170,7 @@ class Plan(Federation):
             **describe_robustness(scenario, self.topology),
             **describe_secure_aggregation(self.settings, self.topology, self.shards),
             **self._describe_recovery_threshold(),
-            **describe_privacy(self.privacy),
+            **describe_privacy(self.privacy, self.catalogue.group),
             **compute_max_epsilon(
                 scenario, strip_extra_layout(self.layout), self.shards, self.world
             ),
@@ -263,6 +263,7 @@ class Plan(Federation):
             "classes": list(self.catalogue.classes),
             "images": len(samples),
             "patients": len({sample.patient for sample in samples}),
+            **({} if self.catalogue.group == "patient" else {"group": self.catalogue.group}),
             "test": len(self.test_samples),
             **({"tests": self._count_test_patients()} if has_common_test else {}),
             **self._describe_test_images(),

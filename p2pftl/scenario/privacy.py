@@ -94,12 +94,17 @@ def _choose_mechanism(
     return GaussianMechanism(privacy, units, rate, noise)
 
 
-def describe_privacy(planned: Mapping[str, TwinPrivacy]) -> dict[str, Any]:
-    """Return the entry for the facts of the plan; empty without the section `privacy`."""
+def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> dict[str, Any]:
+    """Return the entry for the facts of the plan; empty without the section `privacy`.
+
+    Args:
+        group: `Catalogue.group`; where patients are not known, only that is protected
+    """
     if not planned:
         return {}
     settings = asdict(next(iter(planned.values())).mechanism.privacy)
     del settings["noise"]
+    settings["unit"] = group if settings["unit"] == "patient" else settings["unit"]
     twins = {
         name: {
             "units": len(twin.mechanism.units),

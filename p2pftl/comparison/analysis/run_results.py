@@ -25,6 +25,7 @@ from p2pftl.events import (
     TrainingFinished,
 )
 from p2pftl.metrics import Metric, MetricSet
+from p2pftl.results.formatting import get_group
 from p2pftl.results.history import CurvePoint, Curves, RunHistory
 from p2pftl.results.summary import average_metrics, read_metrics
 from p2pftl.scenario.federation import POOLED_TWIN
@@ -107,6 +108,7 @@ class RunResult:
         suspects: participants that were suspected of attacks
         epsilon: the most that a twin spent with DP-SGD, 0 without
         data_notes: what the data source left out, changed or guessed
+        group: what the split keeps together: "patient", "block" or "image"
     """
 
     variant: str
@@ -126,6 +128,7 @@ class RunResult:
     suspects: frozenset[str] = frozenset()
     epsilon: float = 0.0
     data_notes: tuple[str, ...] = ()
+    group: str = "patient"
 
     def find_target_round(self, metric: str, target: float) -> Evaluation | None:
         """Return the first of ROUNDS_AT_TARGET consecutive evaluations that reach `target`."""
@@ -248,6 +251,7 @@ def collect_run_result(
         suspects=frozenset(collector.history.last_state.suspicion.suspects),
         epsilon=collector.history.last_state.epsilon,
         data_notes=tuple(run_summary.get("data_notes", ())),
+        group=get_group(data),
     )
 
 

@@ -47,6 +47,7 @@ from p2pftl.comparison.analysis.statistics import (
 from p2pftl.comparison.run_matrix import Variant
 from p2pftl.errors import UsageError, suggest_name
 from p2pftl.metrics import MetricSet
+from p2pftl.terminal_text import rename_patients
 
 OWN_BEST_SHARE = 0.95
 MIN_SEEDS_FOR_BOOTSTRAP = 6
@@ -150,7 +151,7 @@ class ComparisonResults:
         for key in PATIENT_METRICS:
             if any(run.values.get(key) is not None for run in runs):
                 metric = measured[key.removeprefix("patient_")]
-                title = f"{metric.title} by patient"
+                title = self.rename_patients(f"{metric.title} by patient")
                 tabled = tabled.extend([replace(metric, key=key, title=title)])
         self.metric_names = tabled.keys
         self.metrics = tabled.extend(COSTS)
@@ -165,6 +166,11 @@ class ComparisonResults:
     @property
     def synthetic(self) -> bool:
         return any(run.synthetic for run in self.runs)
+
+    def rename_patients(self, text: str) -> str:
+        """Return a sentence about patients in terms of what the runs have split instead."""
+        groups = (run.group for run in self.runs if run.group != "patient")
+        return rename_patients(text, next(groups, "patient"))
 
     def list_caveats(self) -> list[str]:
         """Return what a reader must know of the numbers: notes on the data, and too few seeds."""
@@ -429,7 +435,7 @@ def _build_summary_record(
         "gap_closed": gap and gap.share,
         "gap_low": gap_low,
         "gap_high": gap_high,
-        "resampled": resampled if row.interval else "",
+        "resampled": results.rename_patients(resampled) if row.interval else "",
         "low_difference": difference_low,
         "high_difference": difference_high,
         "reference": loss and results.reference,

@@ -286,6 +286,7 @@ def _render_metric_tables(results: ComparisonResults) -> str:
         mixed = max(run.predictions.mixed_patients for run in results.runs if run.predictions)
         if mixed:
             text += f" Left out there: {format_count(mixed, 'patient')} with several classes."
+    text = results.rename_patients(text)
     return make_tag(
         "section",
         make_tag("h2", "Results"),
@@ -321,7 +322,7 @@ def _render_metric_table(
         ">seeds",
         ">difference",
         ">t\u00a0interval",
-        *([">with\u00a0patients"] if with_patients else []),
+        *([results.rename_patients(">with\u00a0patients")] if with_patients else []),
         ">p",
         "verdict",
     )
@@ -374,7 +375,7 @@ def _render_reference_losses(results: ComparisonResults) -> str:
         ]
         table = make_html_table(("variant", ">loss", ">interval"), rows, "facts")
         tables.append(_render_metric_title(results, metric) + table + "".join(sentences))
-    text = (
+    text = results.rename_patients(
         f"Loss: how much worse a variant's mean is than that of {results.reference}, on the same"
         " seeds; below 0 the variant gains."
         " Intervals: 95 %, by bootstrap over seeds and patients where"
@@ -562,7 +563,7 @@ def _render_tuning(info: ComparisonInfo) -> str:
 
 
 def _render_method_notes(results: ComparisonResults, info: ComparisonInfo) -> str:
-    text = (
+    text = results.rename_patients(
         "An interval over seeds shows how much a result depends on the split of the studies, the"
         " first parameters, the order of the images and the state of the network; one over"
         " patients, how much it depends on the test patients. All variants of a seed have the same"

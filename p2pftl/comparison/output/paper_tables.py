@@ -123,7 +123,7 @@ def _describe_means(results: ComparisonResults, title: str, keys: Sequence[str])
         text += ", with the 95 % bootstrap interval over seeds"
     if True in with_patients:
         text += " and, where possible, patients" if False in with_patients else " and patients"
-    return f"{text}."
+    return results.rename_patients(f"{text}.")
 
 
 def _explain_asterisk(results: ComparisonResults) -> str:

@@ -24,7 +24,7 @@ from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
 from p2pftl.data.files import check_regular_file, translate_os_error
-from p2pftl.data.findings import Reason, count_reasons, explain_omission, make_empty_error
+from p2pftl.data.findings import Finding, Reason, count_reasons, explain_omission, make_empty_error
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
@@ -37,6 +37,11 @@ from p2pftl.errors import DataError, suggest_name
 VOC_CAP, COCO_CAP = 2**20, 64 * 2**20  # bytes
 Folds = Annotated[int, Interval(ge=0, le=1000)]
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
+_NO_PATIENTS = Finding(
+    codes.PATIENT_IDENTITY,
+    "no patients are named, so single images are split; if several are of one patient, scores are"
+    ' optimistic: add "patient" to the images of the COCO file',
+)
 _STRETCHED = Reason(codes.IMAGE_CONVERTED, "stretched, with their boxes: not square")
 
 
@@ -51,8 +56,8 @@ class DicomBoxes(SiteSource):
         boxes: folder of the Pascal VOC files, named by SOPInstanceUID; for a frame of an enhanced
             image by `UID_FRAME`, counted from 1
         size: side of the images in pixels
-        block: number of neighbouring slice positions that count as one patient; null: a patient is
-            never divided (see `dicom`)
+        block: number of neighbouring slice positions that the split keeps together; null: a
+            patient is never divided (see `dicom`)
         window: (centre, width) in HU
         folds: number of folds for cross-validation over patients; 0: random test patients
         fold: number of the fold that is the test set, from 1
@@ -146,8 +151,8 @@ class CocoBoxes(SiteSource):
     """Image files with the boxes of a COCO file.
 
     Images become 8-bit grey and are resampled (not cropped) to a square. If the entries of the
-    images have a "patient", a patient is never divided; else every image counts as a patient.
-    Identical images always count as one patient.
+    images have a "patient", a patient is never divided; else single images are split.
+    Identical images always stay together.
 
     Attributes:
         path: folder of the images
@@ -222,6 +227,8 @@ class CocoBoxes(SiteSource):
             *count_reasons(omissions, len(listed), "files"),
             *count_reasons([*explain_images(facts, _STRETCHED), *turns], len(images), "images"),
         )
+        has_patients = any(image.lasting_name != image.file for image in images)
+        findings += () if has_patients else (_NO_PATIENTS,)
         links = [image.fingerprint for image in facts]
         keys = pseudonymize_keys(merge_keys([image.patient for image in images], links))
         samples = tuple(
@@ -236,6 +243,7 @@ class CocoBoxes(SiteSource):
             synthetic=False,
             unit="grey",
             notes=tuple(map(str, findings)),
+            group="patient" if has_patients else "image",
             checksum=hash_samples(samples, zip(links, boxes, strict=True)),
             identities=tuple(
                 make_identity([image.lasting_name], [link])

@@ -69,9 +69,9 @@ class Dicom(SiteSource):
             multilabel`, any for `task: regression`; an empty cell is an unknown value
         boxes: folder of Pascal VOC files named by SOPInstanceUID, one per image with a lesion;
             for a frame of an enhanced image by `UID_FRAME`, counted from 1
-        block: number of neighbouring slice positions that count as one patient, for scanners with
-            a single patient. Neighbouring slices are alike, so scores become optimistic. null: a
-            patient is never divided.
+        block: number of neighbouring slice positions that the split keeps together, for scanners
+            with a single patient. Neighbouring slices are alike, so scores become optimistic.
+            null: a patient is never divided.
         series: which series of a study are used; null: all
         kernels: name in DICOM headers -> group, for kernels that are not known or not grouped right
         broken: refuse the folder if one file is bad, or skip bad files and count them. Sound files
@@ -277,7 +277,8 @@ class Dicom(SiteSource):
         )
         amounts = find_amounts(self.targets, [entry.row for entry in slices if entry.row])
         checksum = hash_samples(samples, [(s.fingerprint, s.header.extent) for s in slices])
-        return Catalogue(samples, classes, False, "HU", amounts=amounts, checksum=checksum)
+        catalogue = Catalogue(samples, classes, False, "HU", amounts=amounts, checksum=checksum)
+        return replace(catalogue, group="block") if self.block else catalogue
 
     def _explain_slice(self, entry: ListedSlice) -> Iterable[Reason]:
         """Yield what is changed in a slice that is used, or is in doubt."""
@@ -312,7 +313,8 @@ class Dicom(SiteSource):
             problem = "have several series, and all are used; data.series chooses among them"
             yield Finding(codes.SERIES_SELECTION, problem, several, len(studies), "studies")
         if self.block:
-            problem = f"{self.block} slice positions count as a patient: scores are optimistic"
+            problem = f"blocks of {self.block} slice positions are split, not patients"
+            problem += ": scores are optimistic"
             yield Finding(codes.PATIENT_IDENTITY, problem)
 
 

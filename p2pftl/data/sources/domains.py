@@ -30,6 +30,7 @@ from p2pftl.data.split import Iid, split_into_shards
 from p2pftl.errors import DataError, suggest_name
 from p2pftl.registry import NestedPolicy
 from p2pftl.rng import derive_seed, make_generator
+from p2pftl.terminal_text import rename_patients
 
 Bound = Annotated[float, Interval(ge=0, le=1)]
 # sources of volumes, or of images with boxes instead of a class
@@ -157,7 +158,9 @@ class Domains(DataSource):
             catalogues[twin] = _select_domain_samples(name, domain, full, domain_seed)
         _check_domains_disjoint(catalogues)
         max_classes = max(len(catalogue.classes) for catalogue in catalogues.values())
+        groups = {catalogue.group for catalogue in catalogues.values()}
         return Catalogue(
+            group=groups.pop() if len(groups) == 1 else "block",
             samples=tuple(
                 _add_domain_prefix(domain_names[twin], sample)
                 for twin, catalogue in catalogues.items()
@@ -268,9 +271,14 @@ def make_twin_shards(
     Raises:
         DataError: E304, E306
     """
-    if isinstance(source, Domains):
-        return source.make_shards(catalogue, twins, test, validation, seed)
-    return split_into_shards(catalogue, twins, split, test, validation, seed, left_out_sites)
+    try:
+        if isinstance(source, Domains):
+            return source.make_shards(catalogue, twins, test, validation, seed)
+        return split_into_shards(catalogue, twins, split, test, validation, seed, left_out_sites)
+    except DataError as error:
+        if error.code == codes.TOO_FEW_PATIENTS:
+            error.problem = rename_patients(error.problem, catalogue.group)
+        raise
 
 
 def domain_of(sample: Sample) -> str:

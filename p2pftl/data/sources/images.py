@@ -24,7 +24,16 @@ from p2pftl.data.archives import (
 )
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import number_classes, simplify_spelling, unify_spellings
-from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Survey, Window, stack_targets
+from p2pftl.data.cohort import (
+    Catalogue,
+    Cohort,
+    Group,
+    Sample,
+    SiteSource,
+    Survey,
+    Window,
+    stack_targets,
+)
 from p2pftl.data.files import name_file_by_rank, natural_sort_key
 from p2pftl.data.findings import (
     Finding,
@@ -52,11 +61,13 @@ from p2pftl.errors import DataError
 
 MIN_GREY_LEVELS = 48  # of 256, that 16-bit images must be left with
 _OTHER_FORMAT = Reason(codes.UNREADABLE_IMAGE, "left out: no image format that is read")
-_NO_PATIENTS = Finding(
-    codes.PATIENT_IDENTITY,
-    "every image is taken for a patient of its own; if several are of one, scores are optimistic:"
-    " set data.block, or name the patients in a table or as the third item of a dataset",
-)
+_NO_PATIENTS = {
+    "image": "no patients are named, so single images are split; if several are of one patient,"
+    " scores are optimistic: set data.block, or name the patients in a table or as the third item"
+    " of a dataset",
+    "block": "no patients are named, so blocks of {block} files are split; if a patient is in"
+    " several blocks, scores are optimistic: name the patients in a table",
+}
 _STRETCHED = Reason(
     codes.IMAGE_CONVERTED, "stretched: not square; stretch: false keeps their shape"
 )
@@ -81,9 +92,10 @@ class Images(SiteSource):
         classes: class names in label order
         targets: columns of the manifest with numbers, instead of `label`: 0 or 1 for `task:
             multilabel`, any for `task: regression`; an empty cell is an unknown value
-        block: number of consecutive files of a class (in natural order of path) that count as one
-            patient. Without it and without a patient column every image counts as a patient, which
-            is wrong for slices of one scan. Identical images always count as one patient.
+        block: number of consecutive files of a class (in natural order of path) that the split
+            keeps together, where patients are not known. Without it and without a patient column
+            single images are split. Either way scores are optimistic if a patient is divided.
+            Identical images always stay together.
         bits: bits in use in 16-bit files
         window: instead of `bits`: (centre, width) of the stored values of 16-bit files that are
             told apart; for lungs in files of HU + 32768 it is [32218, 1500]
@@ -162,8 +174,11 @@ class Images(SiteSource):
                 explain_images(facts, _STRETCHED if self.stretch else _FILLED), len(rows), "images"
             ),
             *findings,
-            *[_NO_PATIENTS] * (not self.block and not any(row.patient for row in rows)),
         )
+        has_patients = any(row.patient for row in rows)
+        group: Group = "patient" if has_patients else "block" if self.block else "image"
+        if problem := _NO_PATIENTS.get(group):
+            findings += (Finding(codes.PATIENT_IDENTITY, problem.format(block=self.block)),)
         amounts = find_amounts(self.targets, rows)
         checksum = hash_samples(samples, [image.fingerprint for image in facts])
         identities = tuple(
@@ -177,6 +192,7 @@ class Images(SiteSource):
             "grey",
             amounts=amounts,
             checksum=checksum,
+            group=group,
             identities=identities,
         )
         return Survey(catalogue, findings)
@@ -314,7 +330,7 @@ def explain_images(facts: Sequence[ImageFacts], not_square: Reason) -> Iterator[
         if not image.is_square:
             yield not_square
     for _ in range(len(facts) - len({image.fingerprint for image in facts})):
-        yield Reason(codes.DUPLICATE_IMAGE, "are copies of others, and count as the same patient")
+        yield Reason(codes.DUPLICATE_IMAGE, "are copies of others, and stay with them in the split")
 
 
 def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str:

@@ -255,7 +255,7 @@ def _describe_privacy(file: FederationFile) -> str:
         return "no differential privacy: model parameters can reveal information about patients"
     epsilon, unit = privacy.get("epsilon") or "unlimited", privacy.get("unit")
     if block := _look_up(file.scenario.value, "data", "block"):
-        unit = f"{unit}, where {block} neighbouring images may count as one patient"
+        unit = f"block of {block} neighbouring images" if unit == "patient" else unit
     return f"DP-SGD with epsilon {epsilon} and delta {privacy.get('delta')} per {unit}"
 
 

@@ -29,6 +29,7 @@ from p2pftl.results.formatting import (
     format_test_sets,
     format_twin_data,
     format_wall_time,
+    get_group,
 )
 from p2pftl.results.history import (
     Curves,
@@ -40,12 +41,13 @@ from p2pftl.results.history import (
 from p2pftl.results.run_state import CLOUD
 from p2pftl.results.summary import SummaryDict, read_metrics
 from p2pftl.tasks.interfaces import join_names
+from p2pftl.terminal_text import rename_patients
 
 MAX_SLICES, MAX_SLICE_BYTES = 24, 900_000
 MAX_LISTED_TWINS = 100
 MAX_NOTICES = 40
 # facts on the data that are told elsewhere, or are lists with an entry for each test image
-UNLISTED_DATA_FACTS = ("classes", "tests", "test_labels", "test_patients", "test_sites")
+UNLISTED_DATA_FACTS = ("classes", "group", "tests", "test_labels", "test_patients", "test_sites")
 
 
 @dataclass(frozen=True)
@@ -88,7 +90,12 @@ class ReportData:
 
     @property
     def test_set(self) -> str:
-        return "this site's test patients" if self.site else "the common test set"
+        return f"this site's test {self.group}s" if self.site else "the common test set"
+
+    @property
+    def group(self) -> str:
+        """What the split keeps together: "patient", "block" or "image"."""
+        return get_group(self.facts.get("data", {}))
 
     @property
     def synthetic(self) -> bool:
@@ -537,9 +544,13 @@ def render_rerun_instructions(report: ReportData) -> str:
         for key, value in model.items()
     ]
     right += [
-        (f"data {escape_text(key)}", escape_text(format_setting(value)))
+        (
+            escape_text(f"data {rename_patients(key, report.group)}"),
+            escape_text(format_setting(value)),
+        )
         for key, value in data.items()
         if key not in UNLISTED_DATA_FACTS
+        and (key, report.group) != ("patients", "image")
         and not (report.site and (key == "split" or not document["twins"]))
     ]
     tables = make_tag(
@@ -717,7 +728,7 @@ def _render_shard_table(report: ReportData, names: Sequence[str]) -> str:
         ">slice, mm",
         ">offset, HU",
         ">speed",
-        ">patients",
+        f">{report.group}s",
         ">train",
         ">val.",
         ">test",

@@ -29,7 +29,7 @@ def render_sites(report: ReportData) -> str:
         cells = ["sum", name_total(total), "", "", *_format_results(report, total, "final")]
         rows.append([make_tag("b", escape_text(cell)) if cell else "" for cell in cells])
     text = (
-        "Each row is that twin's own model on its own site's test patients, so rows are not"
+        f"Each row is that twin's own model on its own site's test {report.group}s, so rows are not"
         " comparable. The figures of other sites are as they reported them, and cannot be checked"
         " here."
     )

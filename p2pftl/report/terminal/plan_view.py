@@ -18,6 +18,7 @@ from p2pftl.results.formatting import (
     format_seconds,
     format_test_sets,
     format_twin_data,
+    get_group,
 )
 from p2pftl.results.privacy import describe_planned_privacy, list_noise_warnings
 from p2pftl.results.secure_aggregation import list_secure_aggregation_facts
@@ -174,9 +175,8 @@ def _describe_data(facts: Mapping[str, Any]) -> str:
         if _has_domains(facts)
         else f"split {data['split']}, common test set {data['test']}"
     )
-    return (
-        f"{data['use']} ({synthetic}{data['patients']} patients, {data['images']} images), {split}"
-    )
+    groups = "" if get_group(data) == "image" else f"{data['patients']} {get_group(data)}s, "
+    return f"{data['use']} ({synthetic}{groups}{data['images']} images), {split}"
 
 
 def _describe_model(facts: Mapping[str, Any]) -> str:
@@ -213,7 +213,7 @@ def _build_twin_table(facts: Mapping[str, Any]) -> Table:
         max_width=16 if has_domains else None,
         overflow="fold" if has_domains else "ellipsis",
     )
-    for title in ("speed", "patients", "train+val"):
+    for title in ("speed", f"{get_group(facts['data'])}s", "train+val"):
         table.add_column(title, justify="right", no_wrap=True, min_width=len(title))
     table.add_column("domain and classes" if has_domains else " / ".join(classes), overflow="fold")
     for name in list(twins)[:MAX_PLAN_TWINS]:

@@ -41,11 +41,11 @@ _SIZES: dict[str, dict[str, object]] = {
     "labelled_volumes": {"spacing": [6, 3, 3], "size": 128},
 }
 _BLOCK_HINT = """\
-  # Every picture counts as a patient. If patients have several, scores are too good without:
-  # block: 8                    # eight neighbouring files count as one patient"""
+  # Single pictures are split. If patients have several, scores are far too good without:
+  # block: 8                    # keep eight neighbouring files together"""
 _PATIENTS_NOTE = (
-    "every picture counts as a patient; if patients have several, scores will be too high until"
-    " you set data.block or name them in data.manifest"
+    "no patients are named; if they have several pictures each, scores will be too high: name them"
+    " in data.manifest, or at least set data.block"
 )
 _SEGMENTATION = """\
 task: {use: segmentation, dimensions: 3, balance: 0.5}    # a 3-D U-Net; dimensions: 2 for slices
