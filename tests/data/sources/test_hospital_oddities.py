@@ -276,7 +276,9 @@ def test_coco_images_are_checked_before_the_split(tmp_path: Path) -> None:
     source = write_coco(tmp_path, [levels(1), levels(1), levels(2)[:12], levels(3) * 0])
     catalogue = source.list_samples({}, 0)
     assert [sample.patient for sample in catalogue.samples] == ["p0001", "p0001", "p0002"]
-    assert [note[:11] for note in catalogue.notes] == ["E332 1 of 4", "E305 1 of 3", "E328 1 of 3"]
+    *counted, no_patients = catalogue.notes
+    assert [note[:11] for note in counted] == ["E332 1 of 4", "E305 1 of 3", "E328 1 of 3"]
+    assert (no_patients[:4], catalogue.group) == ("E306", "image")
     (tmp_path / "0.png").unlink()
     catch_dicom_error(lambda: source.list_samples({}, 0), "E301")
 

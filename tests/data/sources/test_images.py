@@ -149,7 +149,7 @@ def test_identical_files_are_one_patient_even_across_blocks(tmp_path: Path) -> N
         patients["case (1)"] == patients["case (2)"] == patients["case (7)"] == patients["case (8)"]
     )
     assert len(set(patients.values())) == 3
-    assert [(f.code, f.count) for f in survey.findings] == [("E305", 1)]
+    assert [(f.code, f.count) for f in survey.findings] == [("E305", 1), ("E306", 1)]
 
 
 def test_scanner_folders_hold_class_folders(tmp_path: Path) -> None:
