@@ -68,7 +68,8 @@ def unfold_archives(paths: Iterable[Path]) -> list[Path]:
         if archive := find_archive(path):
             with suppress(DataError):
                 members = _open_archive(archive, "").below.get(path, members)
-        files += sorted(members, key=lambda member: natural_sort_key(str(member)))
+            members = sorted(members, key=lambda member: natural_sort_key(str(member)))
+        files += members
     return files
 
 

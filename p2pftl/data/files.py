@@ -64,18 +64,17 @@ def list_files(root: str | Path, where: str = "") -> list[Path]:
     except OSError as failure:
         problem = translate_os_error(failure, where)
     else:
-        return sorted(
-            _walk_folder(folder, where, set()),
-            key=lambda path: natural_sort_key(str(path.relative_to(folder))),
-        )
+        start = len(os.path.join(folder, ""))
+        files = _walk_folder(folder, where, set())
+        return [*map(Path, sorted(files, key=lambda file: natural_sort_key(file[start:])))]
     raise problem
 
 
-def _walk_folder(folder: Path, root: str, seen: set[tuple[int, int]]) -> Iterator[Path]:
+def _walk_folder(folder: str | Path, root: str, seen: set[tuple[int, int]]) -> Iterator[str]:
     problem: DataError | None = None
     entries: list[os.DirEntry[str]] = []
     try:
-        status = folder.stat()
+        status = os.stat(folder)
         with os.scandir(folder) as listing:
             entries = [entry for entry in listing if not entry.name.startswith(HIDDEN_PREFIXES)]
     except OSError as failure:
@@ -92,9 +91,9 @@ def _walk_folder(folder: Path, root: str, seen: set[tuple[int, int]]) -> Iterato
     seen.add((status.st_dev, status.st_ino))
     for entry in entries:
         if os.path.isdir(entry.path):
-            yield from _walk_folder(Path(entry.path), root, seen)
+            yield from _walk_folder(entry.path, root, seen)
         else:
-            yield Path(entry.path)
+            yield entry.path
 
 
 def is_text_file(path: Path) -> bool:

@@ -5,20 +5,23 @@ from __future__ import annotations
 import json
 import platform
 import shlex
+import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass, replace
 from importlib.metadata import version
 from importlib.util import find_spec
+from operator import call
 from pathlib import Path
 from typing import Any
 
 from p2pftl import __version__, codes
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.data.cache.progress import watch_progress
+from p2pftl.data.cache.workers import open_process
 from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.events import Event, RoundDone, RunPlanned, SinkPolicy
 from p2pftl.protocol.security.key_files import open_key_folder
@@ -544,12 +547,15 @@ def show_plan(scenario: Scenario) -> int:
     from p2pftl.report.terminal.plan_view import print_plan
 
     check_sinks(scenario.sinks)
-    federation = build_federation(scenario)
-    _check_key_files(federation)
-    if scenario.source is not None:
-        source = SourceStage.from_target(federation)
-        federation = replace(federation, source_facts=source.facts())
-    plan = add_network(federation)
+    # Importing torch takes as long as listing a large archive, so another core does it meanwhile.
+    is_here = scenario.files or "torch" in sys.modules
+    with nullcontext(call) if is_here else open_process("torch") as run_with_torch:
+        federation = build_federation(scenario)
+        _check_key_files(federation)
+        if scenario.source is not None:
+            source = SourceStage.from_target(federation)
+            federation = replace(federation, source_facts=source.facts())
+        plan = add_network(federation, run_with_torch)
     packing = plan.pack_processes(count_usable_cores()).reason
     filters = scenario.update_filter and not scenario.secure_aggregation
     security = f"{scenario.security.describe()}; update filter {'on' if filters else 'off'}"

@@ -14,10 +14,12 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
+from importlib import import_module
 from itertools import islice
 from multiprocessing.connection import Connection, Pipe
+from operator import call
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -73,19 +75,25 @@ def map_in_processes(
             worker.process.kill()
         threads.shutdown(cancel_futures=True)
         for worker in workers:
-            worker.process.wait()
-            worker.connection.close()
+            worker.close()
+
+
+@contextmanager
+def open_process(*modules: str) -> Iterator[Callable[[Callable[[], Any]], Any]]:
+    """Start a process that imports `modules` meanwhile; yield what calls a function in it."""
+    with closing(_Worker(*modules)) as worker:
+        yield lambda function: worker.apply(call, [function])[0]
 
 
 class _Worker:
-    """A process that runs this module."""
+    """A process that runs this module, and imports some others at once."""
 
-    def __init__(self) -> None:
+    def __init__(self, *modules: str) -> None:
         self.connection, theirs = Pipe()
         python_path = {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
         with theirs:
             self.process = subprocess.Popen(
-                [sys.executable, "-P", "-m", __name__, str(theirs.fileno())],
+                [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), *modules],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 env=os.environ | _ONE_THREAD | python_path,
@@ -98,12 +106,17 @@ class _Worker:
             answer: list[Result] | Exception = self.connection.recv()
         except (EOFError, OSError):
             self.process.kill()
-            problem = f"a process that prepares images ended with {self.process.wait()}"
+            problem = f"a worker process ended with {self.process.wait()}"
             fix = "free some memory and run again"
             raise UsageError(codes.PROCESS_DIED, problem, fix=fix) from None
         if isinstance(answer, Exception):
             raise answer
         return answer
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        self.connection.close()
 
 
 def _serve(connection: Connection) -> None:
@@ -118,5 +131,7 @@ def _serve(connection: Connection) -> None:
 
 
 if __name__ == "__main__":
+    for module in sys.argv[2:]:
+        import_module(module)
     with suppress(EOFError, OSError):  # the parent is gone
         _serve(Connection(int(sys.argv[1])))
