@@ -27,7 +27,8 @@ from p2pftl.data.manifest import Manifest, read_manifest
 from p2pftl.data.sources.image_file import FORMATS, PictureDecoder
 from p2pftl.data.tables import read_table
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, list_cases
-from p2pftl.data.volumes.dicom_series import identify_dicom_file, list_structure_names
+from p2pftl.data.volumes.dicom_masks import list_structure_names
+from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.nifti import (
     get_stem,
     read_nifti_mask,

@@ -11,7 +11,8 @@ import numpy.typing as npt
 
 from p2pftl import codes
 from p2pftl.data.volumes.cases import Case
-from p2pftl.data.volumes.dicom_series import Series, read_segments, read_series, read_structures
+from p2pftl.data.volumes.dicom_masks import read_segments, read_structures
+from p2pftl.data.volumes.dicom_series import Series, read_series
 from p2pftl.data.volumes.grid import Affine, Array, allocate, reorient
 from p2pftl.data.volumes.nifti import get_stem, read_nifti_mask, read_nifti_volume
 from p2pftl.data.volumes.structures import FoundStructures, Patterns, match_name

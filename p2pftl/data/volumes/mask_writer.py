@@ -18,7 +18,7 @@ from p2pftl import __version__
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.dicom.header_parser import CT_STORAGE
 from p2pftl.data.dicom.slice_file import MULTI_FRAME_FILE_CAP, open_dicom_file, silence_pydicom
-from p2pftl.data.volumes.dicom_series import DAMAGES
+from p2pftl.data.volumes.dicom_masks import DAMAGES
 from p2pftl.data.volumes.grid import Affine, Array
 from p2pftl.data.volumes.nifti import RAS_TO_LPS
 from p2pftl.data.volumes.volume_finder import VolumeFiles
