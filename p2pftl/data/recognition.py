@@ -31,8 +31,8 @@ from p2pftl.data.volumes.dicom_masks import list_structure_names
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.nifti import (
     get_stem,
+    read_nifti,
     read_nifti_mask,
-    read_nifti_volume,
     require_volume_readers,
 )
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, identify_files
@@ -193,7 +193,7 @@ def _holds_offset_values(volume: Path) -> bool:
     """Return whether a NIfTI volume has no air below 0, as with HU + 1024."""
     require_volume_readers()
     with suppress(DataError):
-        return bool(read_nifti_volume(volume, "")[0].min() >= 0)
+        return bool(read_nifti(volume, "")[0].min() >= 0)
     return False
 
 

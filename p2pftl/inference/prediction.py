@@ -17,7 +17,7 @@ from p2pftl import codes
 from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files
 from p2pftl.data.boxes import Boxes
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Cohort, Sample
+from p2pftl.data.cohort import Cohort, Sample, Window
 from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import name_file_by_rank
@@ -29,10 +29,11 @@ from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.data.volumes.grid import choose_grid, find_box, resample, shift_affine
+from p2pftl.data.volumes.grid import choose_grid, find_box, resample_image, restore_labels
 from p2pftl.data.volumes.mask_writer import write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
-from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFiles, VolumeFinder, identify_files
+from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder, identify_files
+from p2pftl.data.volumes.volume_reader import VolumeFiles, inspect_volume, read_volume
 from p2pftl.errors import DataError, UsageError
 from p2pftl.inference.trained_model import TrainedModel
 
@@ -106,7 +107,7 @@ def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Pr
     with torch.no_grad():
         for path in paths:
             if "masks" in model.task.data_kinds:
-                for volume in _find_volumes(path, result.notes):
+                for volume in _find_volumes(path, images["window"], result.notes):
                     stem = masks / f"{len(result.rows) + 1:04d}"
                     result.rows.append(_segment_volume(model, volume, stem))
                     if volume.slices and "dicom_seg" not in result.rows[-1]:
@@ -241,14 +242,14 @@ def _read_volumes(path: Path, images: Any, notes: list[str]) -> _Batches:
     """Yield the file of each volume, and the box of voxels that the network sees."""
     slices, size, window = images["slices"], images["size"], tuple(images["window"])
     source = LabelledVolumes("", spacing=tuple(images["spacing"]), window=window)
-    for volume in _find_volumes(path, notes):
+    for volume in _find_volumes(path, window, notes):
         box = np.empty((1, slices, size, size), np.int16)
         source.read_into(box[0], volume)
         origin = _Origin({"file": _name_volume(volume)})
         yield [origin], Cohort(box, np.zeros(1, np.int64), "HU", window)
 
 
-def _find_volumes(path: Path, notes: list[str]) -> list[VolumeFiles]:
+def _find_volumes(path: Path, window: Window, notes: list[str]) -> list[VolumeFiles]:
     """Return the DICOM series, and the NIfTI files, in a folder or file."""
     require_volume_readers()
     finder, kinds = VolumeFinder("skip"), identify_files(path, str(path))
@@ -260,7 +261,8 @@ def _find_volumes(path: Path, notes: list[str]) -> list[VolumeFiles]:
         finder.file_omissions += [
             Reason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
         ] * others
-    volumes = [volume for volume in found if finder.fingerprint_volume(volume)]
+    used = finder.check_volumes(found, list(map(inspect_volume, found)), window)
+    volumes = [found[k] for k in used]
     if not volumes:
         raise make_empty_error("CT volume", finder.omissions, str(path))
     notes += finder.list_notes()
@@ -276,15 +278,14 @@ def _segment_volume(model: TrainedModel, volume: VolumeFiles, stem: Path) -> Row
     """Write the mask of a volume on its own voxels; return its files and each structure's ml."""
     images, names = model.card["input"], model.data.classes
     (centre, width), spacing = images["window"], tuple(images["spacing"])
-    hu, affine = volume.read_voxels()
+    hu, facts = read_volume(volume)
+    geometry = facts.geometry
     box = find_box(hu, np.broadcast_to(0, hu.shape), centre - width / 2)
-    box_affine = shift_affine(affine, box)
-    grid, shape = choose_grid(box_affine, hu[box].shape, spacing)
-    voxels = resample(hu[box], box_affine, grid, shape, np.int16)
+    grid = choose_grid(geometry, box, spacing)
+    voxels = resample_image(hu, geometry, grid)
     cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, (centre, width), names)
     (answer,) = model.task.predict(model.network, cohort, model.card)["mask"]
-    mask = np.zeros(hu.shape, np.uint8)
-    mask[box] = resample(answer, grid, box_affine, hu[box].shape, np.uint8)
+    mask, affine = restore_labels(answer, grid, geometry), geometry.affine
     row: Row = {"file": _name_volume(volume), **write_masks(mask, affine, volume, names, stem)}
-    ml = np.bincount(mask.ravel(), minlength=len(names) + 1) * abs(np.linalg.det(affine)) / 1000
+    ml = geometry.measure_ml(mask, len(names))
     return row | {f"{name} ml": round(float(ml[k]), 2) for k, name in enumerate(names, 1)}

@@ -21,23 +21,11 @@ from p2pftl.data.manifest import ManifestRow, find_amounts, read_manifest
 from p2pftl.data.patients import hash_samples, name_by_path, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.volumes import Spacing
-from p2pftl.data.volumes.grid import (
-    Array,
-    allocate,
-    choose_grid,
-    copy_centred,
-    find_box,
-    resample,
-    shift_affine,
-)
+from p2pftl.data.volumes.geometry import Array
+from p2pftl.data.volumes.grid import allocate, choose_grid, copy_centred, find_box, resample_image
 from p2pftl.data.volumes.nifti import require_volume_readers
-from p2pftl.data.volumes.volume_finder import (
-    NIFTI,
-    VolumeFiles,
-    VolumeFinder,
-    identify_files,
-    identify_volumes,
-)
+from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder, identify_volumes
+from p2pftl.data.volumes.volume_reader import VolumeFiles, inspect_volume, read_volume
 from p2pftl.errors import DataError
 
 AIR_HU = -500.0  # what is darker does not count for where the patient lies
@@ -53,13 +41,11 @@ class _ListedVolume:
     Attributes:
         index: its position among the volumes of that line
         files: where it is
-        fingerprints: what it shares with its copies
     """
 
     row: ManifestRow
     index: int
     files: VolumeFiles
-    fingerprints: Sequence[bytes]
 
 
 @dataclass(frozen=True)
@@ -113,11 +99,13 @@ class LabelledVolumes(SiteSource):
         finder = self._make_finder()
         finder.findings += manifest.findings
         volumes = [
-            _ListedVolume(row, index, files, fingerprints)
+            _ListedVolume(row, index, files)
             for row in manifest.rows
             for index, files in enumerate(_find_row_volumes(row, finder))
-            if (fingerprints := finder.fingerprint_volume(files))
         ]
+        files = [volume.files for volume in volumes]
+        used = finder.check_volumes(files, list(map(inspect_volume, files)), self.window)
+        volumes = [volumes[k] for k in used]
         if not volumes:
             raise make_empty_error("volume", finder.omissions, self.manifest)
         _check_listed_once(volumes)
@@ -138,11 +126,10 @@ class LabelledVolumes(SiteSource):
             )
         keys = [row.patient or row.where for row in rows]
         are_named = bool(rows[0].patient)
-        hashes = [v.fingerprints for v in volumes]
+        hashes = [facts.fingerprints for facts in used.values()]
         keys = finder.group_patients(files, hashes, keys, are_named)
         names = [row.patient or name_by_path(row.file, self.path or self.manifest) for row in rows]
         identities = identify_volumes(files, hashes, names, are_named)
-        finder.check_offset(files, self.window[0] - self.window[1] / 2)
         samples = tuple(
             Sample(
                 str(r.file), v.index, label, key, r.scanner or v.files.scanner, r.split, r.targets
@@ -150,7 +137,7 @@ class LabelledVolumes(SiteSource):
             for v, r, label, key in zip(volumes, rows, labels, pseudonymize_keys(keys), strict=True)
         )
         amounts = find_amounts(self.targets, rows)
-        checksum = hash_samples(samples, [b"".join(v.fingerprints) for v in volumes])
+        checksum = hash_samples(samples, (facts.checksum for facts in used.values()))
         notes = finder.list_notes()
         return Catalogue(
             samples,
@@ -185,13 +172,12 @@ class LabelledVolumes(SiteSource):
 
     def read_into(self, box: Array, files: VolumeFiles) -> None:
         """Fill `box` [slices, size, size] with the middle of a patient, at `spacing`."""
-        hu, affine = files.read_voxels()
+        hu, facts = read_volume(files)
         black = self.window[0] - self.window[1] / 2
         body = find_box(hu, np.broadcast_to(0, hu.shape), max(black, AIR_HU))
-        hu, affine = hu[body], shift_affine(affine, body)
-        grid, shape = choose_grid(affine, hu.shape, self.spacing)
+        grid = choose_grid(facts.geometry, body, self.spacing)
         box[:] = np.clip(np.floor(black), -1000, 2**15 - 1)
-        copy_centred(resample(hu, affine, grid, shape, np.int16), box)
+        copy_centred(resample_image(hu, facts.geometry, grid), box)
 
 
 def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFiles]:
@@ -200,7 +186,7 @@ def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFile
     Raises:
         DataError: E3xx; E341 if the line names neither a NIfTI volume nor a CT file
     """
-    kinds = identify_files(row.file, row.where)
+    kinds = finder.identify_files(row.file, row.where)
     volumes = finder.find_volumes(kinds, row.file, row.where)
     niftis = {path for path, kind in kinds.items() if kind.name == NIFTI}
     finder.file_omissions += [_OTHER_NIFTI] * len(niftis - {volume.nifti for volume in volumes})

@@ -21,9 +21,10 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.case_reader import find_case_files, read_case
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, list_cases
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.data.volumes.grid import choose_grid, find_box, resample, shift_affine
+from p2pftl.data.volumes.grid import choose_grid, find_box, resample_image, resample_labels
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import VolumeFinder, identify_volumes
+from p2pftl.data.volumes.volume_reader import inspect_volume
 from p2pftl.errors import DataError, suggest_name
 
 Spacing = Annotated[float, Interval(ge=0.1, le=50)]
@@ -87,14 +88,16 @@ class Volumes(SiteSource):
             _check_labels(patterns, listing.labels, f"{self.path}: {NNUNET_FILE}")
         finder = self._make_finder()
         finder.findings += listing.findings
-        indices, volumes, fingerprints = [], [], []
+        finder.index_files((path, c.where) for c in listing.cases for path in (c.image, c.mask))
+        found = []
         for index, case in enumerate(listing.cases):
             _check_names(case, structures)
-            files = find_case_files(case, finder)
-            if files and (own := finder.fingerprint_volume(files.volume)):
-                indices.append(index)
-                volumes.append(files.volume)
-                fingerprints.append(own)
+            if files := find_case_files(case, finder):
+                found.append((index, files.volume))
+        volumes = [volume for _, volume in found]
+        used = finder.check_volumes(volumes, list(map(inspect_volume, volumes)), self.window)
+        indices, volumes = [found[k][0] for k in used], [volumes[k] for k in used]
+        fingerprints = [facts.fingerprints for facts in used.values()]
         if not volumes:
             raise make_empty_error("volume", finder.omissions, self.path)
         if unused := len(listing.cases) - len(volumes):
@@ -108,14 +111,13 @@ class Volumes(SiteSource):
         names = keys if listing.names_patients else paths
         identities = identify_volumes(volumes, fingerprints, names, listing.names_patients)
         keys = finder.group_patients(volumes, fingerprints, keys, listing.names_patients)
-        finder.check_offset(volumes, self.window[0] - self.window[1] / 2)
         samples = tuple(
             Sample(str(case.image), index, 0, key, case.site or volume.scanner, case.split)
             for index, case, volume, key in zip(
                 indices, cases, volumes, pseudonymize_keys(keys), strict=True
             )
         )
-        checksum = hash_samples(samples, map(b"".join, fingerprints))
+        checksum = hash_samples(samples, (facts.checksum for facts in used.values()))
         return Catalogue(
             samples,
             structures,
@@ -158,10 +160,10 @@ class Volumes(SiteSource):
                     fix="check the names in data.structures, or leave this patient out",
                 )
             box = find_box(volume.hu, volume.mask, self.window[0] - self.window[1] / 2)
-            hu, mask, affine = volume.hu[box], volume.mask[box], shift_affine(volume.affine, box)
-            grid, shape = choose_grid(affine, hu.shape, self.spacing)
-            volumes.append(resample(hu, affine, grid, shape, np.int16))
-            mask = resample(mask, affine, grid, shape, np.uint8)
+            geometry = volume.facts.geometry
+            grid = choose_grid(geometry, box, self.spacing)
+            volumes.append(resample_image(volume.hu, geometry, grid))
+            mask = resample_labels(volume.mask, geometry, grid)
             masks.append(np.multiply(mask, np.insert(contoured[row], 0, False)[mask], out=mask))
         return VolumeCohort(volumes, masks, contoured, self.spacing, self.window, names)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -11,18 +11,17 @@ import numpy.typing as npt
 
 from p2pftl import codes
 from p2pftl.data.volumes.cases import Case
-from p2pftl.data.volumes.dicom_masks import read_segments, read_structures
-from p2pftl.data.volumes.dicom_series import Series, read_series
-from p2pftl.data.volumes.grid import Affine, Array, allocate, reorient
-from p2pftl.data.volumes.nifti import get_stem, read_nifti_mask, read_nifti_volume
+from p2pftl.data.volumes.dicom_masks import Series, read_segments, read_structures
+from p2pftl.data.volumes.geometry import Affine, Array
+from p2pftl.data.volumes.grid import allocate, reorient
+from p2pftl.data.volumes.nifti import get_stem, read_nifti_mask
 from p2pftl.data.volumes.structures import FoundStructures, Patterns, match_name
 from p2pftl.data.volumes.volume_finder import (
     MASK_KINDS,
     NIFTI,
-    VolumeFiles,
     VolumeFinder,
-    identify_files,
 )
+from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles, read_volume
 from p2pftl.errors import DataError
 
 
@@ -44,13 +43,13 @@ class MaskedVolume:
 
     Attributes:
         hu: int16 HU
-        affine: voxel indices to mm
+        facts: its geometry, and what else reading has shown
         mask: uint8: 0, or the number of a structure, from 1
         contoured: [structures] bool, whether the masks have it
     """
 
     hu: Array
-    affine: Affine
+    facts: VolumeFacts
     mask: Array
     contoured: npt.NDArray[np.bool_]
 
@@ -64,8 +63,8 @@ def find_case_files(case: Case, finder: VolumeFinder) -> CaseFiles | None:
     Raises:
         DataError: E301, E307, E308; E341 unless there is one volume, E343 without a mask
     """
-    images = identify_files(case.image, case.where)
-    masks = images if case.mask == case.image else identify_files(case.mask, case.where)
+    images = finder.identify_files(case.image, case.where)
+    masks = images if case.mask == case.image else finder.identify_files(case.mask, case.where)
     references = frozenset[str]().union(*(kind.references for kind in masks.values()))
     volumes = finder.find_volumes(images, case.image, case.where, references)
     if not volumes and (finder.broken == "skip" or any(k.name == "CT" for k in images.values())):
@@ -90,7 +89,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> CaseFiles | None:
             where=case.where,
             fix="add a NIfTI, RTSTRUCT or DICOM SEG file, or leave this volume out",
         )
-    return CaseFiles(volumes[0], mask_files)
+    return CaseFiles(replace(volumes[0], channel=case.channel), mask_files)
 
 
 def read_case(files: CaseFiles, patterns: Patterns, labels: Mapping[str, int]) -> MaskedVolume:
@@ -103,12 +102,9 @@ def read_case(files: CaseFiles, patterns: Patterns, labels: Mapping[str, int]) -
     Raises:
         DataError: E3xx
     """
-    series, where = None, files.volume.where
-    if files.volume.nifti:
-        hu, affine = read_nifti_volume(files.volume.nifti, where)
-    else:
-        series = read_series(files.volume.slices)
-        hu, affine = series.hu, series.affine
+    hu, facts = read_volume(files.volume)
+    where, slices, affine = files.volume.where, files.volume.slices, facts.geometry.affine
+    series = Series(facts.geometry, slices[0].header.series) if slices else None
     mask = allocate(hu.shape, np.uint8)
     contoured = np.zeros(len(patterns), np.bool_)
     for path, kind in files.masks.items():
@@ -118,7 +114,7 @@ def read_case(files: CaseFiles, patterns: Patterns, labels: Mapping[str, int]) -
             found = _read_dicom_structures(path, kind, where, patterns, series)
         np.maximum(mask, found.mask, out=mask)  # of structures that overlap the last one counts
         contoured[[number - 1 for number in found.numbers]] = True
-    return MaskedVolume(hu, affine, mask, contoured)
+    return MaskedVolume(hu, facts, mask, contoured)
 
 
 def _read_nifti_structures(

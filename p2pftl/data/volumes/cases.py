@@ -39,6 +39,7 @@ class Case:
         site: name of the site, "" if unknown
         split: "train", "val", "test" or ""
         structures: names of the structures that count; empty for all that the masks have
+        channel: which volume of a 4-D `image` is the CT, None if it has only one
     """
 
     where: str
@@ -48,6 +49,7 @@ class Case:
     site: str = ""
     split: str = ""
     structures: tuple[str, ...] = ()
+    channel: int | None = None
 
 
 @dataclass(frozen=True)
@@ -58,12 +60,14 @@ class CaseList:
         labels: name -> number in the masks, empty if the data set does not name its labels
         findings: what was guessed in reading the table
         names_patients: whether a table says which patient each case is of
+        complete: whether every structure was looked for in every case, so that none is unknown
     """
 
     cases: tuple[Case, ...]
     labels: Mapping[str, int] = field(default_factory=dict)
     findings: tuple[Finding, ...] = ()
     names_patients: bool = False
+    complete: bool = False
 
 
 def list_cases(path: str, table: str | None) -> CaseList:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +15,8 @@ from pydicom.errors import InvalidDicomError
 
 from p2pftl import codes
 from p2pftl.data.dicom.slice_file import MULTI_FRAME_FILE_CAP, open_dicom_file
-from p2pftl.data.volumes.dicom_series import Series, find_references
+from p2pftl.data.volumes.dicom_series import find_references
+from p2pftl.data.volumes.geometry import Geometry
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.structures import FoundStructures, Patterns, match_name
 from p2pftl.errors import DataError
@@ -36,6 +38,18 @@ DAMAGES = (
 Mask = npt.NDArray[np.bool_]
 
 
+@dataclass(frozen=True)
+class Series:
+    """The DICOM series on which masks were drawn.
+
+    Attributes:
+        uid: SeriesInstanceUID
+    """
+
+    geometry: Geometry
+    uid: str = field(repr=False)
+
+
 def list_structure_names(path: Path) -> list[str]:
     """Return the names of the regions of an RTSTRUCT, or of the segments of a SEG file."""
     with suppress(Exception), open_dicom_file(path, "", MULTI_FRAME_FILE_CAP) as file:
@@ -53,7 +67,7 @@ def read_structures(path: Path, series: Series, patterns: Patterns, where: str) 
     Raises:
         DataError: E342 if it refers to another series, E343 if it is damaged
     """
-    found = FoundStructures(np.zeros(series.hu.shape, np.uint8))
+    found = FoundStructures(np.zeros(series.geometry.shape, np.uint8))
     with open_dicom_file(path, where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         structures = dcmread(file, force=True)
         _check_references(structures, series, where)
@@ -82,11 +96,11 @@ def read_segments(path: Path, series: Series, patterns: Patterns, where: str) ->
     require_volume_readers()
     import highdicom
 
-    found = FoundStructures(np.zeros(series.hu.shape, np.uint8))
+    found = FoundStructures(np.zeros(series.geometry.shape, np.uint8))
     with open_dicom_file(path, where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         segmentation = highdicom.seg.segread(file)
         _check_references(segmentation, series, where)
-        geometry = highdicom.VolumeGeometry(series.affine, series.hu.shape, "PATIENT")
+        geometry = highdicom.VolumeGeometry(series.geometry.affine, found.mask.shape, "PATIENT")
         for number in segmentation.segment_numbers:
             name = str(segmentation.get_segment_description(number).segment_label)
             if numbers := match_name(name, patterns):
@@ -129,13 +143,11 @@ def _fill_contours(contours: Sequence[npt.NDArray[np.float64]], series: Series, 
     Raises:
         DataError: E342 if a contour is in no slice
     """
-    slices, rows, columns = series.hu.shape
+    slices, rows, columns = series.geometry.shape
     # where a line from the left enters or leaves a contour; the last column is outside the image
     crossings = np.zeros((slices, rows, columns + 1), np.uint8)
-    to_voxels = np.linalg.inv(series.affine)
     for contour in contours:
-        corners = contour @ to_voxels[:3, :3].T + to_voxels[:3, 3]
-        k = round(corners[:, 0].mean())
+        k = round(series.geometry.find_slices(contour).mean())
         if not 0 <= k < slices:
             raise DataError(
                 codes.MASK_MISMATCH,
@@ -143,7 +155,7 @@ def _fill_contours(contours: Sequence[npt.NDArray[np.float64]], series: Series, 
                 where=where,
                 fix="give the whole series",
             )
-        row, column = corners[:, 1], corners[:, 2]
+        row, column = series.geometry.find_pixels(contour, k).T
         next_row, next_column = np.roll(row, -1), np.roll(column, -1)
         lines = np.arange(rows)[:, None]
         line, edge = np.nonzero((row <= lines) != (next_row <= lines))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -9,9 +10,11 @@ from itertools import groupby
 from pathlib import Path
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 from pydicom import dcmread
 from pydicom.dataset import Dataset
 
+from p2pftl import codes
 from p2pftl.data.dicom.folder import ListedSlice
 from p2pftl.data.dicom.pixels import PADDING_HU, read_hounsfield
 from p2pftl.data.dicom.slice_file import (
@@ -22,10 +25,14 @@ from p2pftl.data.dicom.slice_file import (
     open_slices,
 )
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.findings import NotASliceError
-from p2pftl.data.volumes.grid import Affine, Array, allocate
+from p2pftl.data.findings import NotASliceError, Reason
+from p2pftl.data.patients import hash_pixels, is_distinctive
+from p2pftl.data.volumes.geometry import Array, Geometry
+from p2pftl.data.volumes.grid import allocate
 
-MIN_GAP_MM, MAX_GAP_DIFFERENCE = 0.01, 0.1  # the difference as a share of the gap
+MIN_GAP_MM = 0.01
+# as multiples of the usual distance: one slice may be missing, with a note, but not two in a row
+WIDE_GAP, MAX_GAP = 1.5, 2.5
 MAX_COSINE_DIFFERENCE = 1e-3
 
 KIND_TAGS = (
@@ -34,21 +41,10 @@ KIND_TAGS = (
     "ReferencedSeriesSequence",
     "ReferencedFrameOfReferenceSequence",
 )
-
-
-@dataclass(frozen=True)
-class Series:
-    """A DICOM series as a volume.
-
-    Attributes:
-        hu: [slices, rows, columns] int16, memory-mapped if large
-        affine: voxel indices to mm
-        uid: SeriesInstanceUID
-    """
-
-    hu: Array
-    affine: Affine
-    uid: str = field(repr=False)
+_BLANK = Reason(codes.CONSTANT_IMAGE, "filled: every pixel has the same value, and is shown as air")
+_AFTER_GAP = Reason(
+    codes.INCONSISTENT_SERIES, "follow a gap where a slice seems to be missing; it is interpolated"
+)
 
 
 @dataclass(frozen=True)
@@ -78,44 +74,65 @@ def identify_dicom_file(path: Path) -> FileKind:
     return FileKind()
 
 
-def read_series(slices: Sequence[ListedSlice]) -> Series:
+def read_series(slices: Sequence[ListedSlice]) -> tuple[Array, Geometry, list[bytes], list[Reason]]:
     """Read slices that are a volume, in the order of their positions. A blank one is air.
 
+    Returns:
+        [slices, rows, columns] int16 HU, memory-mapped if large; their geometry; the fingerprint of
+        each slice that is not blank; and what was changed in the pixels of slices, or is in doubt.
+
     Raises:
-        DataError: E310..E323
+        DataError: E312, E323
     """
-    first = slices[0].header
-    shape = (first.columns, first.rows) if first.turn.transpose else (first.rows, first.columns)
-    hu = allocate((len(slices), *shape), np.int16)
+    headers = [entry.header for entry in slices]
+    geometry = _compute_geometry(headers)
+    hu, fingerprints = allocate(geometry.shape, np.int16), []
+    reasons = [_AFTER_GAP] * int((_measure_gaps(headers) > WIDE_GAP).sum())
     for file, numbers in groupby(range(len(slices)), key=lambda k: slices[k].file):
-        with open_slices(file.path, file.where) as (headers, data):
+        with open_slices(file.path, file.where) as (_, data):
             for k in numbers:
-                hu[k] = PADDING_HU
-                with suppress(NotASliceError):
-                    header = headers[slices[k].header.frame]
-                    hu[k] = np.rint(read_hounsfield(header, data, file.where)[0])
-    return Series(hu, _compute_affine([entry.header for entry in slices]), first.series)
+                try:
+                    image, changes = read_hounsfield(headers[k], data, file.where)
+                except NotASliceError:
+                    hu[k] = PADDING_HU
+                    reasons.append(_BLANK)
+                    continue
+                hu[k] = np.rint(image)
+                reasons += changes
+                # a plain slice is a copy only of one with the same UID
+                name = f"{headers[k].instance or file.path} {headers[k].frame} {headers[k].patient}"
+                salt = b"" if is_distinctive(image) else os.fsencode(name)
+                fingerprints.append(hash_pixels(image) + salt)
+    return hu, geometry, fingerprints, reasons
 
 
-def _compute_affine(slices: Sequence[SliceHeader]) -> Affine:
-    """Return the affine of sorted slices, as `read_hounsfield` turns them."""
+def _compute_geometry(slices: Sequence[SliceHeader]) -> Geometry:
+    """Return the geometry of sorted slices, as `read_hounsfield` turns them."""
     first = slices[0]
-    corners = np.array([header.corner for header in slices])
     assert first.orientation
     assert first.spacing
-    affine = np.eye(4)
-    affine[:3, 0] = (corners[-1] - corners[0]) / (len(corners) - 1)
-    affine[:3, 1] = np.multiply(first.orientation[3:], first.spacing[0])
-    affine[:3, 2] = np.multiply(first.orientation[:3], first.spacing[1])
-    affine[:3, 3] = corners[0]
+    corners = np.array([header.corner for header in slices], np.float64)
+    steps = np.reshape(first.orientation, (2, 3))[::-1] * np.reshape(first.spacing, (2, 1))
     turn, shape = first.turn, (first.rows, first.columns)
     if turn.transpose:
-        affine[:, [1, 2]], shape = affine[:, [2, 1]], shape[::-1]
-    for axis, size, flip in zip((1, 2), shape, (turn.flip_rows, turn.flip_columns), strict=True):
+        steps, shape = steps[::-1], shape[::-1]
+    for step, size, flip in zip(steps, shape, (turn.flip_rows, turn.flip_columns), strict=True):
         if flip:
-            affine[:3, 3] += (size - 1) * affine[:3, axis]
-            affine[:3, axis] *= -1
-    return affine
+            corners += (size - 1) * step
+            step *= -1
+    return Geometry.from_corners(corners, steps, (len(slices), *shape))
+
+
+def _measure_gaps(slices: Sequence[SliceHeader]) -> Array:
+    """Return the distances of sorted slices as multiples of what is usual there, [slices - 1].
+
+    Usual is the median of the five nearest distances, or the thickness of the two slices if that is
+    more. So a change from thin slices to thick ones is no gap.
+    """
+    gaps = np.diff(_compute_geometry(slices).positions)
+    nearest = sliding_window_view(np.pad(gaps, 2, constant_values=gaps.min()), 5)
+    thicknesses = sliding_window_view([header.thickness or 0.0 for header in slices], 2)
+    return np.asarray(gaps / np.maximum(np.median(nearest, axis=1), thicknesses.max(1)))
 
 
 def find_series_fault(slices: Sequence[SliceHeader]) -> str:
@@ -129,10 +146,10 @@ def find_series_fault(slices: Sequence[SliceHeader]) -> str:
     cosines = np.array([header.orientation for header in slices])
     if np.ptp(cosines, axis=0).max() > MAX_COSINE_DIFFERENCE:
         return "the slices have different orientations"
-    steps = np.diff([header.corner for header in slices], axis=0)
-    gap = np.linalg.norm(steps.mean(0))
-    if gap < MIN_GAP_MM or np.abs(steps - steps.mean(0)).max() > MAX_GAP_DIFFERENCE * gap:
-        return "slices are missing, double or unevenly spaced"
+    if np.diff(_compute_geometry(slices).positions).min() < MIN_GAP_MM:
+        return "several slices lie at the same position"
+    if _measure_gaps(slices).max() > MAX_GAP:
+        return "several slices in a row are missing"
     return ""
 
 

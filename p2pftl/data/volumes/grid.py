@@ -1,51 +1,70 @@
-"""Voxel grids in space, and resampling from one to another.
-
-An affine [4, 4] converts voxel indices to mm in the coordinates of DICOM: to the patient's left, to
-the back, and to the head.
-"""
+"""The grid on which a network sees a volume, and resampling to it and back."""
 
 from __future__ import annotations
 
 import math
 import tempfile
-from itertools import permutations
+from dataclasses import dataclass
+from itertools import permutations, product
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
-Affine = npt.NDArray[np.float64]
-Array = npt.NDArray[Any]
-Shape = tuple[int, ...]
+from p2pftl.data.dicom.pixels import PADDING_HU
+from p2pftl.data.volumes.geometry import Affine, Array, Geometry, Shape, Vector
 
 # larger arrays lie in a file without a name, so that the system can take them out of memory
 MEMORY_CAP = 64 * 2**20  # bytes
+_DIGITS = 6  # of an index; noise beyond them must not decide between two voxels that are as near
 
 
-def choose_grid(
-    affine: Affine, shape: Shape, spacing: tuple[float, float, float]
-) -> tuple[Affine, Shape]:
-    """Return affine and shape of a grid over the same volume, whose axes go up, back and left.
+@dataclass(frozen=True)
+class Grid:
+    """A rectangular, even grid over a part of a volume. Its axes go up, back and left.
 
-    The axes stay parallel to those of the given grid, so that a tilted scan is not rotated.
+    Attributes:
+        shape: voxels along its axes
+        affine: rows of the affine [4, 4] from its indices to mm
+        limits: start and stop of that part along each axis of the volume
+    """
+
+    shape: Shape
+    affine: tuple[Vector, ...]
+    limits: tuple[tuple[int, ...], ...]
+
+    @property
+    def box(self) -> tuple[slice, ...]:
+        """The part of the volume that the grid covers."""
+        return tuple(slice(*limit) for limit in self.limits)
+
+
+def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector) -> Grid:
+    """Return a grid over the part `box` of a volume, see `find_box`.
+
+    One of its planes is parallel to the slices, so that an oblique scan is not rotated. The shear
+    of tilted slices is undone.
 
     Args:
-        spacing: distance of the voxels of the new grid along its axes in mm
+        spacing: distance of the voxels of the grid along its axes in mm
     """
-    lengths = np.linalg.norm(affine[:3, :3], axis=0)
-    directions = affine[:3, :3] / lengths
-    # the axis of the given grid that is nearest to head, back and left
-    nearest = max(
-        permutations(range(3)),
-        key=lambda order: sum(abs(directions[2 - i, axis]) for i, axis in enumerate(order)),
-    )
-    grid, sizes = np.eye(4), []
-    for i, axis in enumerate(nearest):
-        sizes.append(max(1, round(shape[axis] * lengths[axis] / spacing[i])))
-        grid[:3, i] = directions[:, axis] * np.sign(directions[2 - i, axis]) * spacing[i]
-    centre = affine[:3, :3] @ _centre(shape) + affine[:3, 3]
-    grid[:3, 3] = centre - grid[:3, :3] @ _centre(sizes)
-    return grid, tuple(sizes)
+    part = geometry.crop(box)
+    normal, steps = part.normal, np.array([part.row_step, part.column_step])
+    across = steps[1] / np.linalg.norm(steps[1])
+    axes = np.array([normal, np.cross(normal, across), across])
+    # the axes that are nearest to head, back and left
+    order = max(permutations(range(3)), key=lambda o: np.abs(axes[o, (2, 1, 0)]).sum())
+    axes = axes[list(order)] * np.where(axes[order, (2, 1, 0)] < 0, -1, 1)[:, None]
+    # the eight corners of each slice
+    outline = np.array(list(product(*((-0.5, size - 0.5) for size in part.shape[1:])))) @ steps
+    faces = [part.corners + np.outer(part.thicknesses, side * normal) for side in (-0.5, 0.5)]
+    points = (np.concatenate(faces)[:, None] + outline).reshape(-1, 3) @ axes.T
+    low, high = points.min(0), points.max(0)
+    shape = np.maximum(1, np.rint(np.round((high - low) / spacing, _DIGITS))).astype(int)
+    affine = np.eye(4)
+    affine[:3, :3] = axes.T * spacing
+    affine[:3, 3] = (low + high - (shape - 1) * spacing) / 2 @ axes
+    limits = tuple(side.indices(size)[:2] for side, size in zip(box, geometry.shape, strict=True))
+    return Grid(tuple(shape.tolist()), tuple(map(tuple, affine.tolist())), limits)
 
 
 def find_box(volume: Array, mask: Array, lowest: float) -> tuple[slice, ...]:
@@ -61,13 +80,6 @@ def find_box(volume: Array, mask: Array, lowest: float) -> tuple[slice, ...]:
         inside[2] |= counts.any(0)
     limits = [np.flatnonzero(axis) for axis in inside]
     return tuple(slice(found[0], found[-1] + 1) if len(found) else slice(None) for found in limits)
-
-
-def shift_affine(affine: Affine, box: tuple[slice, ...]) -> Affine:
-    """Return the affine of the part `box` of an array."""
-    shifted = affine.copy()
-    shifted[:3, 3] += affine[:3, :3] @ [part.start or 0 for part in box]
-    return shifted
 
 
 def reorient(array: Array, affine: Affine, grid: Affine, shape: Shape) -> Array | None:
@@ -87,47 +99,99 @@ def reorient(array: Array, affine: Affine, grid: Affine, shape: Shape) -> Array 
     return array.transpose(order)[tuple(slice(None, None, int(sign)) for sign in signs)]
 
 
-def resample(array: Array, affine: Affine, grid: Affine, shape: Shape, dtype: Any) -> Array:
-    """Resample an array to a grid of `choose_grid`: images linearly, masks by the nearest voxel.
-
-    It works slice by slice, so that large arrays need not be in memory.
-
-    Args:
-        array: values on the grid of `affine`
-        grid: affine of the result
-        shape: shape of the result
-        dtype: dtype of the result: int16 for an image, uint8 for a mask
+def resample_image(hu: Array, geometry: Geometry, grid: Grid) -> Array:
+    """Interpolate a volume linearly on a grid; what was not scanned is air.
 
     Returns:
-        An array, memory-mapped if it is large
+        int16 HU in the shape of the grid, memory-mapped if large
     """
-    matrix = np.linalg.solve(affine, grid)  # index in the result -> index in `array`
-    order = np.abs(matrix[:3, :3]).argmax(0)  # the axes of both are parallel
-    array = array.transpose(order)
-    slices, rows, columns = (
-        np.clip(matrix[axis, i] * np.arange(shape[i]) + matrix[axis, 3], 0, array.shape[i] - 1)
-        for i, axis in enumerate(order)
-    )
-    result = allocate(shape, dtype)
-    if dtype == np.uint8:
-        nearest = np.ix_(np.rint(rows).astype(int), np.rint(columns).astype(int))
-        for k, position in enumerate(np.rint(slices).astype(int)):
-            result[k] = array[position][nearest]
-        return result
-    for k, position in enumerate(slices):
-        image = _interpolate(array, np.array([position]))[0]
-        image = _interpolate(_interpolate(image, rows).T, columns).T
-        result[k] = np.rint(image)
+    image, source = allocate(grid.shape, np.int16), geometry.crop(grid.box)
+    planes, target = _view_as_slices(image, grid, source)
+    hu, last = hu[grid.box], source.shape[0] - 1
+    scanned = np.ones(source.shape[1:], np.uint8)
+    for k, position in enumerate(_match_slices(source, target)):
+        before, weight = int(position), position % 1
+        plane = np.zeros(target.shape[1:])
+        for j, share in ((before, 1 - weight), (min(before + 1, last), weight)):
+            if share:
+                values = _sample_slice(hu[j], source, j, target, k, order=1)
+                inside = _sample_slice(scanned, source, j, target, k, mode="grid-constant")
+                plane += share * np.where(inside, values, PADDING_HU)
+        planes[k] = np.rint(plane)
+    return image
+
+
+def resample_labels(labels: Array, geometry: Geometry, grid: Grid) -> Array:
+    """Bring a label map from the voxels of a volume to a grid, by the nearest voxel.
+
+    Returns:
+        An array of the same dtype in the shape of the grid, memory-mapped if large
+    """
+    result, source = allocate(grid.shape, labels.dtype), geometry.crop(grid.box)
+    planes, target = _view_as_slices(result, grid, source)
+    _copy_nearest(labels[grid.box], source, planes, target, "grid-constant")
     return result
 
 
-def _interpolate(array: Array, positions: npt.NDArray[np.float64]) -> Array:
-    """Interpolate linearly along the first axis, at positions from 0 to its last index."""
-    before = positions.astype(int)
-    after = np.minimum(before + 1, len(array) - 1)
-    weight = (positions - before).astype(np.float32).reshape(-1, *[1] * (array.ndim - 1))
-    interpolated: Array = array[before] * (1 - weight) + array[after] * weight
-    return interpolated
+def restore_labels(labels: Array, grid: Grid, geometry: Geometry) -> Array:
+    """Bring a label map from a grid back to the voxels of its volume, by the nearest voxel.
+
+    Returns:
+        An array of the same dtype in the shape of the volume, 0 outside `grid.box`; memory-mapped
+        if large
+    """
+    result, target = allocate(geometry.shape, labels.dtype), geometry.crop(grid.box)
+    planes, source = _view_as_slices(labels, grid, target)
+    _copy_nearest(planes, source, result[grid.box], target, "nearest")
+    return result
+
+
+def _view_as_slices(array: Array, grid: Grid, like: Geometry) -> tuple[Array, Geometry]:
+    """Return a view of an array on a grid whose slices are parallel to those of `like`."""
+    affine = np.array(grid.affine)
+    first = int(np.abs(like.normal @ affine[:3, :3]).argmax())
+    order = [first, *(axis for axis in range(3) if axis != first)]
+    view = array.transpose(order)
+    return view, Geometry.from_affine(affine[:, [*order, 3]], view.shape)
+
+
+def _match_slices(source: Geometry, target: Geometry) -> list[float]:
+    """Return where each slice of `target` lies between the first and last slice of `source`."""
+    indices = source.find_slices(np.array(target.corners)).round(_DIGITS)
+    return list(indices.clip(0, source.shape[0] - 1).tolist())
+
+
+def _copy_nearest(labels: Array, source: Geometry, out: Array, target: Geometry, mode: str) -> None:
+    """Fill the zeros of `out` slice by slice, so that large arrays need not be in memory."""
+    for k, position in enumerate(_match_slices(source, target)):
+        j = int(position + 0.5)
+        if labels[j].any():
+            out[k] = _sample_slice(labels[j], source, j, target, k, mode=mode)
+
+
+def _sample_slice(
+    image: Array,
+    source: Geometry,
+    j: int,
+    target: Geometry,
+    k: int,
+    order: int = 0,
+    mode: str = "nearest",
+) -> Array:
+    """Return slice `j` of `source` at the pixels of slice `k` of `target`.
+
+    Args:
+        order, mode: as for `scipy.ndimage.affine_transform`
+    """
+    from scipy import ndimage
+
+    points = np.array([(0, 0, 0), target.row_step, target.column_step]) + target.corners[k]
+    pixels = source.find_pixels(points, j)
+    matrix, offset = (pixels[1:] - pixels[0]).T.round(_DIGITS), pixels[0].round(_DIGITS)
+    dtype = np.float32 if order else image.dtype
+    return np.asarray(
+        ndimage.affine_transform(image, matrix, offset, target.shape[1:], dtype, order, mode)
+    )
 
 
 def copy_centred(array: Array, target: Array) -> None:
@@ -147,7 +211,3 @@ def allocate(shape: Shape, dtype: Any) -> Array:
         return np.zeros(shape, dtype)
     with tempfile.TemporaryFile() as file:  # the mapping outlives the file, which has no name
         return np.memmap(file, dtype, "w+", shape=tuple(shape))
-
-
-def _centre(shape: Any) -> Any:
-    return (np.asarray(shape) - 1) / 2

@@ -19,9 +19,9 @@ from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.dicom.header_parser import CT_STORAGE
 from p2pftl.data.dicom.slice_file import MULTI_FRAME_FILE_CAP, open_dicom_file, silence_pydicom
 from p2pftl.data.volumes.dicom_masks import DAMAGES
-from p2pftl.data.volumes.grid import Affine, Array
+from p2pftl.data.volumes.geometry import Affine, Array
 from p2pftl.data.volumes.nifti import RAS_TO_LPS
-from p2pftl.data.volumes.volume_finder import VolumeFiles
+from p2pftl.data.volumes.volume_reader import VolumeFiles
 
 # DICOM wants these in every object, if need be empty; de-identification often removes them
 _REQUIRED = (
@@ -44,13 +44,13 @@ def write_masks(
     There is no DICOM SEG for a series that lacks what it must refer to, such as its UIDs.
 
     Args:
-        mask: uint8 on the voxels of `volume.read_voxels()`: 0, or the number of a structure from 1
+        mask: uint8 on the voxels of `read_volume(volume)`: 0, or the number of a structure from 1
         affine: voxel indices to mm, in DICOM's coordinates
         stem: path of the files without a suffix
     """
     import nibabel  # an extra of its own
 
-    axes = [2, 1, 0] if volume.slices else [0, 1, 2]  # viewers expect columns, rows, slices
+    axes = [2, 1, 0]  # viewers expect columns, rows, slices
     image: Any = nibabel.Nifti1Image(mask.transpose(axes), RAS_TO_LPS @ affine[:, [*axes, 3]])  # type: ignore[no-untyped-call]
     image.header.set_xyzt_units("mm")
     contents = {"mask": (".nii.gz", gzip.compress(image.to_bytes(), 1, mtime=0))}

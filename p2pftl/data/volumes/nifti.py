@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import gzip
+import math
 import os
 import re
 import zlib
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +17,24 @@ import numpy as np
 from p2pftl import codes
 from p2pftl.data.dicom.slice_file import silence_pydicom
 from p2pftl.data.files import check_regular_file
-from p2pftl.data.volumes.grid import Affine, Array
+from p2pftl.data.findings import Reason
+from p2pftl.data.volumes.geometry import Affine, Array
 from p2pftl.errors import DataError
 from p2pftl.optional import require_extra
 
 SIDE_CAP = 4096  # voxels
 RAS_TO_LPS = np.diag([-1.0, -1.0, 1.0, 1.0])  # NIfTI counts to the right and front
 _SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
+_UNITS = {1: ("metres", 1000.0), 3: ("micrometres", 0.001)}  # by xyzt_units; all else is mm
+_FORM_TOLERANCE = 0.5  # voxels
+_NO_ORIENTATION = Reason(
+    codes.INVALID_VOLUME,
+    "have no orientation (neither qform nor sform): left, front and head are a guess",
+)
+_TWO_ORIENTATIONS = Reason(
+    codes.INVALID_VOLUME,
+    "have a qform and an sform that disagree on position or orientation: the sform is used",
+)
 
 
 def require_volume_readers() -> None:
@@ -52,10 +65,19 @@ def get_stem(path: Path) -> str:
     return _SUFFIX.sub("", path.name)
 
 
-def read_nifti(path: Path, where: str) -> tuple[Array, Affine]:
-    """Read the voxels of a NIfTI file and their affine in DICOM's coordinates.
+def read_nifti(
+    path: Path, where: str, channel: int | None = None
+) -> tuple[Array, Affine, list[Reason]]:
+    """Read one volume of a NIfTI file.
 
     Voxels without a scale keep their type, and are memory-mapped if the file is not compressed.
+
+    Args:
+        channel: which volume of a 4-D file; None if the file must have only one
+
+    Returns:
+        The voxels [slices, rows, columns], which are the file's axes in reverse order; their affine
+        to mm in DICOM's coordinates; and what was converted or is in doubt.
 
     Raises:
         DataError: E301, E307, E308; E330 for a damaged file, or one that is no volume
@@ -64,29 +86,44 @@ def read_nifti(path: Path, where: str) -> tuple[Array, Affine]:
     import nibabel
 
     check_regular_file(path, where)
+    problem, fix = "is no NIfTI file of one volume, or is damaged", "export it again"
     with silence_pydicom(), suppress(Exception):  # its messages contain the path
         image: Any = nibabel.load(path)
-        affine = RAS_TO_LPS @ np.asarray(image.affine, np.float64)
-        shape = image.shape[:3]
-        is_volume = len(shape) == 3 and set(image.shape[3:]) <= {1} and max(shape) <= SIDE_CAP
-        if is_volume and np.isfinite(affine).all() and np.linalg.det(affine[:3, :3]):
-            voxels = np.asanyarray(image.dataobj).reshape(shape)
+        affine, reasons = _read_affine(image.header)
+        shape, channels = image.shape[:3], math.prod(image.shape[3:])
+        if not np.isfinite(affine).all() or np.linalg.cond(affine[:3, :3]) > 1e4:
+            problem = "its sform or qform gives the voxels no size, or no three directions"
+        elif (channels > 1) if channel is None else (channel >= channels):
+            problem = f"has {channels} channels or time points, and it is not clear which is the CT"
+            fix = "store the CT as a 3-D file, or name the channels in nnU-Net's dataset.json"
+        elif len(shape) == 3 and 0 < min(shape) <= max(shape) <= SIDE_CAP:
+            voxels = np.asanyarray(image.dataobj).reshape(*shape, -1)[..., channel or 0].T
             if voxels.dtype.kind in "iuf":
-                return voxels.astype(voxels.dtype.newbyteorder("="), copy=False), affine
-    raise DataError(
-        codes.UNREADABLE_IMAGE,
-        "is no NIfTI file of one volume, or is damaged",
-        where=where,
-        fix="export it again",
-    )
+                native = voxels.astype(voxels.dtype.newbyteorder("="), copy=False)
+                return native, affine[:, [2, 1, 0, 3]], reasons
+    raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
 
 
-def read_nifti_volume(path: Path, where: str) -> tuple[Array, Affine]:
-    """Read a volume as int16 HU; see `read_nifti`."""
-    voxels, affine = read_nifti(path, where)
-    if voxels.dtype != np.int16:
-        voxels = np.clip(np.rint(np.nan_to_num(voxels)), -32768, 32767).astype(np.int16)
-    return voxels, affine
+def _read_affine(header: Any) -> tuple[Affine, list[Reason]]:
+    """Return the affine from the file's indices to mm, and what was converted or is in doubt."""
+    affine, reasons = np.asarray(header.get_best_affine(), np.float64), []
+    if not header["sform_code"] and not header["qform_code"]:
+        reasons.append(_NO_ORIENTATION)
+    elif header["sform_code"] and header["qform_code"] and not _forms_agree(header):
+        reasons.append(_TWO_ORIENTATIONS)
+    unit, mm = _UNITS.get(int(header["xyzt_units"]) % 8, ("", 1.0))
+    if unit:
+        reasons.append(Reason(codes.IMAGE_CONVERTED, f"converted to mm: their unit is {unit}"))
+    return RAS_TO_LPS @ np.diag([mm, mm, mm, 1]) @ affine, reasons
+
+
+def _forms_agree(header: Any) -> bool:
+    """Return whether qform and sform put the corners of a volume at the same places."""
+    corners = np.array([*product(*((0, size) for size in header.get_data_shape()[:3]), [1])]).T
+    with suppress(ValueError):  # the qform is no rotation, or the sform is singular
+        moved = np.linalg.solve(header.get_sform(), header.get_qform() @ corners)
+        return bool(np.abs(moved - corners).max() <= _FORM_TOLERANCE)
+    return False
 
 
 def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine]:
@@ -95,7 +132,7 @@ def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine]:
     Raises:
         DataError: also E330 if the voxels are not whole numbers from 0 to 255
     """
-    voxels, affine = read_nifti(path, where)
+    voxels, affine, _ = read_nifti(path, where)
     numbers = voxels.astype(np.uint8) if voxels.dtype != np.uint8 else voxels
     if not np.array_equal(numbers, voxels):
         raise DataError(

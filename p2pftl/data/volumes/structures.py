@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from p2pftl.data.volumes.grid import Array
+from p2pftl.data.volumes.geometry import Array
 
 Patterns = Sequence[re.Pattern[str]]
 

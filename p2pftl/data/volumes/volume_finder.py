@@ -2,81 +2,46 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pftl import codes
-from p2pftl.data.archives import explain_other_file, find_archive, stamp_file, unfold_archives
+from p2pftl.data.archives import explain_other_file, find_archive, unfold_archives
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Identity
+from p2pftl.data.cohort import Identity, Window
 from p2pftl.data.dicom.folder import (
     FolderReader,
     ListedSlice,
     claims_to_be_dicom,
     group_by_series,
-    inspect_pixels,
 )
 from p2pftl.data.dicom.patient_ids import drop_institution, identify_patients
 from p2pftl.data.dicom.series_choice import SeriesChoice
-from p2pftl.data.files import check_regular_file, list_files, translate_os_error
-from p2pftl.data.findings import Finding, NotASliceError, Reason, count_reasons, explain_omission
+from p2pftl.data.files import check_regular_file, list_files
+from p2pftl.data.findings import Finding, Reason, count_reasons, explain_omission
 from p2pftl.data.patients import make_identity, merge_keys
 from p2pftl.data.volumes.dicom_series import (
     FileKind,
     find_series_fault,
     identify_dicom_file,
-    read_series,
 )
-from p2pftl.data.volumes.grid import Affine, Array
-from p2pftl.data.volumes.nifti import get_stem, is_nifti, read_nifti_volume
+from p2pftl.data.volumes.nifti import get_stem, is_nifti
+from p2pftl.data.volumes.scales import expect_scale, judge_scale
+from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
 from p2pftl.errors import DataError
 
 NIFTI = "NIfTI"
 MASK_KINDS = (NIFTI, "RTSTRUCT", "SEG")
-HASHED_BYTES = 2**20
 # names of the volume in a folder where it lies beside its masks
 IMAGE_NAME = re.compile(r"(?!.*(mask|seg|label))(ct|image|volume)([^a-z].*)?", re.IGNORECASE)
 _OTHER_FILE = Reason(codes.NOT_A_CT_SLICE, "left out: neither CT slices nor volumes nor masks")
 _NOT_MASKED = Reason(codes.SERIES_SELECTION, "left out: no mask refers to their series")
-_BLANK = Reason(codes.CONSTANT_IMAGE, "filled: every pixel has the same value, and is shown as air")
 _COPY = Reason(
     codes.DUPLICATE_IMAGE, "have the same images as others, and count as the same patient"
 )
-
-
-@dataclass(frozen=True)
-class VolumeFiles:
-    """Location of one volume.
-
-    Attributes:
-        where: description of it, for error messages
-        nifti: its file, None if it is a DICOM series
-        slices: the slices of that series in the order of their positions, or none
-    """
-
-    where: str
-    nifti: Path | None = field(default=None, repr=False)
-    slices: tuple[ListedSlice, ...] = ()
-
-    @property
-    def scanner(self) -> str:
-        """Acquisition group, "" if unknown."""
-        return self.slices[0].header.scanner if self.slices else ""
-
-    def read_voxels(self) -> tuple[Array, Affine]:
-        """Read the volume as int16 HU, and its affine from voxel indices to mm.
-
-        Raises:
-            DataError: E3xx
-        """
-        if self.nifti:
-            return read_nifti_volume(self.nifti, self.where)
-        series = read_series(self.slices)
-        return series.hu, series.affine
 
 
 @dataclass
@@ -94,6 +59,29 @@ class VolumeFinder(FolderReader):
     totals: Counter[str] = field(default_factory=Counter)
     changes: list[Reason] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
+    _kinds: dict[Path, dict[Path, FileKind]] = field(default_factory=dict, init=False, repr=False)
+
+    def index_files(self, places: Iterable[tuple[Path, str]]) -> None:
+        """Identify the files of many cases at once.
+
+        Args:
+            places: the arguments that `identify_files` will get
+
+        Raises:
+            DataError: E301, E307, E308
+        """
+        for path, where in places:
+            if path not in self._kinds:
+                self._kinds[path] = identify_files(path, where)
+
+    def identify_files(self, path: Path, where: str) -> dict[Path, FileKind]:
+        """Return the kind of a file, or of all files in a folder or zip file.
+
+        Raises:
+            DataError: E301, E307, E308
+        """
+        self.index_files([(path, where)])
+        return self._kinds[path]
 
     def find_volumes(
         self,
@@ -143,36 +131,41 @@ class VolumeFinder(FolderReader):
             *(VolumeFiles(where, slices=series) for series in chosen),
         ]
 
-    def fingerprint_volume(self, volume: VolumeFiles) -> list[bytes]:
-        """Check the pixels of a volume, and return what copies of its slices or file share.
+    def check_volumes(
+        self,
+        volumes: Sequence[VolumeFiles],
+        results: Sequence[VolumeFacts | DataError],
+        window: Window,
+    ) -> dict[int, VolumeFacts]:
+        """Return position -> facts of the volumes that are used, and note what reading has shown.
 
-        Returns:
-            Nothing if the volume is left out.
+        Args:
+            volumes: all volumes of the data set
+            results: the facts of each from `read_volume`, or the error that it has raised
+            window: (centre, width) through which the network sees them
 
         Raises:
-            DataError: E3xx
+            DataError: an error in `results`; E320 for values on another scale than the others
         """
-        if volume.nifti:
-            return [_hash_middle(volume.nifti, volume.where)]
-        fingerprints, changes = [], []
-        for entry in volume.slices:
-            path = entry.file.path
-            result = inspect_pixels(path, volume.where, stamp_file(path))[entry.header.frame]
-            if isinstance(result, NotASliceError):
-                changes.append(_BLANK)
-            elif isinstance(result, DataError):
-                self.slice_omissions += [explain_omission(result, self.broken)] * len(volume.slices)
-                return []
-            else:
-                fingerprints.append(result[0])
-                changes += (*entry.reasons, *result[1])
-        if fingerprints:
-            self.changes += changes
-        else:
-            self.slice_omissions += [
-                Reason(codes.CONSTANT_IMAGE, "left out: their series is blank")
-            ] * len(changes)
-        return fingerprints
+        scales = [result.scale for result in results if isinstance(result, VolumeFacts)]
+        expected = expect_scale(scales, window)
+        used, reasons = {}, []
+        for k, (volume, result) in enumerate(zip(volumes, results, strict=True)):
+            try:
+                if isinstance(result, DataError):
+                    raise result
+                doubts = judge_scale(result.scale, expected, window, self.assume_hu, volume.where)
+            except DataError as error:
+                omission = explain_omission(error, self.broken)
+                self.slice_omissions += [omission] * len(volume.slices)
+                self.file_omissions += [omission] * (not volume.slices)
+                continue
+            used[k] = result
+            reasons += (*result.reasons, *doubts)
+            self.changes += result.slice_reasons
+            self.changes += (reason for entry in volume.slices for reason in entry.reasons)
+        self.findings += count_reasons(reasons, len(used), "volumes")
+        return used
 
     def group_patients(
         self,
@@ -197,21 +190,6 @@ class VolumeFinder(FolderReader):
         copies = [_COPY for key in keys if roots.get(key, key) != key]
         self.findings += count_reasons([*guesses, *copies], len(volumes), "volumes")
         return [roots.get(key, key) for key in keys]
-
-    def check_offset(self, volumes: Sequence[VolumeFiles], black: float) -> None:
-        """Note if the first NIfTI volume seems to hold HU + 1024, and the window expects HU.
-
-        Args:
-            volumes: all volumes that are used
-            black: the value that the window shows black
-        """
-        first = next((volume for volume in volumes if volume.nifti), None)
-        if black < 0 and first and first.nifti:
-            voxels, _ = read_nifti_volume(first.nifti, first.where)
-            if voxels.min() >= 0:
-                problem = "the first NIfTI volume has no value below 0, so no air"
-                fix = "if it holds HU + 1024, add 1024 to the centre of data.window"
-                self.findings.append(Finding(codes.IMPLAUSIBLE_HU, f"{problem}; {fix}"))
 
     def list_notes(self) -> tuple[str, ...]:
         """Return all that was left out, changed, guessed or is in doubt."""
@@ -286,14 +264,3 @@ def identify_files(path: Path, where: str) -> dict[Path, FileKind]:
         file: FileKind(NIFTI) if is_nifti(file) else identify_dicom_file(file)
         for file in unfold_archives(list_files(path, where) if path.is_dir() else [path])
     }
-
-
-def _hash_middle(path: Path, where: str) -> bytes:
-    """Return what copies of a file have in common; reading all of it would make `plan` slow."""
-    try:
-        with path.open("rb") as file:
-            file.seek(max(0, (path.stat().st_size - HASHED_BYTES) // 2))
-            return hashlib.sha256(file.read(HASHED_BYTES)).digest()
-    except OSError as failure:
-        problem = translate_os_error(failure, where)
-    raise problem  # outside `except`, so that no file name is chained to it

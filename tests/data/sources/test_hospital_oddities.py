@@ -198,7 +198,8 @@ def write_masked_studies(root: Path) -> Volumes:
 
 def test_a_patient_without_a_usable_series_can_be_skipped(tmp_path: Path) -> None:
     source = write_masked_studies(tmp_path)
-    (tmp_path / "2" / "2.dcm").unlink()
+    for name in ("2.dcm", "3.dcm", "4.dcm"):
+        (tmp_path / "2" / name).unlink()
     assert "broken: skip" in catch_dicom_error(lambda: source.list_samples({}, 0), "E341").fix
     catalogue = replace(source, broken="skip").list_samples({}, 0)
     assert [sample.index for sample in catalogue.samples] == [0, 2]

@@ -196,9 +196,10 @@ def spoil_reference(folder: Path) -> None:
     write_series(folder / SECRET, HU, "another patient")
 
 
-def lose_slice(folder: Path) -> None:
+def lose_slices(folder: Path) -> None:
     write_dicom(folder, write_seg)
-    sorted((folder / SECRET).glob("0*.dcm"))[2].unlink()
+    for name in ("03.dcm", "10.dcm"):  # the two in the middle
+        (folder / SECRET / name).unlink()
 
 
 def shift_mask(folder: Path) -> None:
@@ -225,7 +226,7 @@ def damage_volume(folder: Path) -> None:
     ("write", "code"),
     [
         (spoil_reference, "E342"),
-        (lose_slice, "E341"),
+        (lose_slices, "E341"),
         (shift_mask, "E342"),
         (add_volume, "E341"),
         (leave_mask_out, "E343"),

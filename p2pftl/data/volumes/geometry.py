@@ -1,0 +1,140 @@
+"""Where the voxels of a volume lie in the patient.
+
+Positions are in mm, in the coordinates of DICOM: to the patient's left, to the back, and to the
+head. An affine [4, 4] converts voxel indices to them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+Affine = npt.NDArray[np.float64]
+Array = npt.NDArray[Any]
+Shape = tuple[int, ...]
+Vector = tuple[float, ...]
+
+POSITION_TOLERANCE = 0.05  # of a voxel; headers round their positions
+
+
+@dataclass(frozen=True)
+class Geometry:
+    """The voxels of an array [slices, rows, columns]: parallel slices, each at its own position.
+
+    Unlike an affine it is exact for slices that are unevenly spaced.
+
+    Attributes:
+        shape: slices, rows, columns
+        row_step, column_step: from a voxel to the one in the next row and column, in mm
+        corners: centre of the first voxel of each slice in mm, in the order of their positions
+        thicknesses: of each slice in mm, at right angles to it: halfway to both its neighbours
+    """
+
+    shape: Shape
+    row_step: Vector
+    column_step: Vector
+    corners: tuple[Vector, ...]
+    thicknesses: Vector
+
+    @classmethod
+    def from_affine(cls, affine: Affine, shape: Shape) -> Geometry:
+        """Return the geometry of evenly spaced slices."""
+        step, row_step, column_step, corner = affine[:3].T
+        area = np.linalg.norm(np.cross(row_step, column_step))
+        return cls(
+            tuple(map(int, shape)),
+            tuple(row_step.tolist()),
+            tuple(column_step.tolist()),
+            tuple(tuple((corner + k * step).tolist()) for k in range(shape[0])),
+            (float(abs(np.linalg.det(affine[:3, :3])) / area),) * shape[0],
+        )
+
+    @classmethod
+    def from_corners(cls, corners: Array, steps: Array, shape: Shape) -> Geometry:
+        """Return the geometry of two or more sorted slices.
+
+        Args:
+            corners: [slices, 3] in mm
+            steps: `row_step` and `column_step`, [2, 3] in mm
+        """
+        row_step, column_step = map(tuple, steps.tolist())
+        stack = cls(shape, row_step, column_step, tuple(map(tuple, corners.tolist())), ())
+        return replace(stack, thicknesses=tuple(np.gradient(stack.positions).tolist()))
+
+    @property
+    def normal(self) -> Array:
+        """Unit vector at right angles to the slices, from the first one to the last."""
+        normal = np.cross(self.row_step, self.column_step)
+        is_reversed = normal @ np.subtract(self.corners[-1], self.corners[0]) < 0
+        return np.asarray(normal / np.linalg.norm(normal) * (-1 if is_reversed else 1))
+
+    @property
+    def positions(self) -> Array:
+        """Position of each slice along `normal` in mm, ascending."""
+        return np.asarray(np.array(self.corners) @ self.normal)
+
+    @property
+    def affine(self) -> Affine:
+        """Affine through the first and the last slice. It is exact only if `is_even`."""
+        first, last, gaps = np.array(self.corners[0]), self.corners[-1], self.shape[0] - 1
+        step = (last - first) / gaps if gaps else self.normal * self.thicknesses[0]
+        affine = np.eye(4)
+        affine[:3] = np.transpose([step, self.row_step, self.column_step, first])
+        return affine
+
+    @property
+    def is_even(self) -> bool:
+        """Whether all slices lie where `affine` puts them."""
+        affine = self.affine
+        indices = np.linalg.solve(affine[:3, :3], (self.corners - affine[:3, 3]).T)
+        indices[0] -= np.arange(self.shape[0])
+        return bool(np.abs(indices).max() <= POSITION_TOLERANCE)
+
+    @property
+    def is_tilted(self) -> bool:
+        """Whether the axes are so far from right angles that a voxel is out of its place."""
+        axes = self.affine[:3, :3]
+        # how many voxels along one axis the far end of another lies aside
+        aside = np.abs(axes.T @ axes) / (axes**2).sum(0)[:, None] * np.subtract(self.shape, 1)
+        np.fill_diagonal(aside, 0)
+        return bool(aside.max() > 0.5)
+
+    @property
+    def voxel_ml(self) -> Array:
+        """Volume of one voxel of each slice in ml, [slices]."""
+        area = np.linalg.norm(np.cross(self.row_step, self.column_step))
+        return np.asarray(np.multiply(self.thicknesses, area / 1000))
+
+    def measure_ml(self, labels: Array, count: int) -> Array:
+        """Return the volume in ml of the labels 0..`count` in a label map, [count + 1]."""
+        voxels = [np.bincount(image.ravel(), minlength=count + 1) for image in labels]
+        return np.asarray(self.voxel_ml @ np.array(voxels))
+
+    def find_slices(self, points: Array) -> Array:
+        """Return the fractional slice index of points [N, 3] in mm, [N].
+
+        Rounded, it is the slice in which a point lies. Outside the volume it is below -0.5 or above
+        slices - 0.5, and at most one slice away.
+        """
+        positions, thicknesses = self.positions, self.thicknesses
+        padded = [positions[0] - thicknesses[0], *positions, positions[-1] + thicknesses[-1]]
+        return np.asarray(np.interp(points @ self.normal, padded, np.arange(len(padded)) - 1))
+
+    def find_pixels(self, points: Array, k: int) -> Array:
+        """Return the fractional row and column of points [N, 3] in mm in slice `k`, [N, 2]."""
+        to_pixels = np.linalg.pinv([self.row_step, self.column_step])
+        return np.asarray((points - self.corners[k]) @ to_pixels)
+
+    def crop(self, box: tuple[slice, ...]) -> Geometry:
+        """Return the geometry of the part `box` of the array."""
+        slices, rows, columns = (range(n)[part] for n, part in zip(self.shape, box, strict=True))
+        shift = np.array([rows.start, columns.start]) @ [self.row_step, self.column_step]
+        return replace(
+            self,
+            shape=(len(slices), len(rows), len(columns)),
+            corners=tuple(map(tuple, (self.corners[box[0]] + shift).tolist())),
+            thicknesses=self.thicknesses[box[0]],
+        )

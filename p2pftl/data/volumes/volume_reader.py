@@ -1,0 +1,151 @@
+"""Read a volume from a NIfTI file or a DICOM series, and check its values and its geometry."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy as np
+
+from p2pftl import codes
+from p2pftl.data.dicom.folder import ListedSlice
+from p2pftl.data.dicom.pixels import PADDING_HU
+from p2pftl.data.findings import NotASliceError, Reason
+from p2pftl.data.volumes.dicom_series import read_series
+from p2pftl.data.volumes.geometry import Array, Geometry
+from p2pftl.data.volumes.grid import allocate
+from p2pftl.data.volumes.nifti import read_nifti
+from p2pftl.data.volumes.scales import find_scale
+from p2pftl.errors import DataError
+
+MAX_NORMALISED = 32  # z-scores and most masks stay within this of 0, and no CT does
+MIN_EXTENT_MM, MAX_EXTENT_MM = 3.0, 3000.0  # of the longest side
+_UNEVEN = Reason(codes.IMAGE_CONVERTED, "resampled: their slices are unevenly spaced")
+_TILTED = Reason(codes.IMAGE_CONVERTED, "resampled: their slices are tilted (a sheared grid)")
+_NOT_FINITE = Reason(codes.IMPLAUSIBLE_HU, "filled: NaN and infinite values are shown as air")
+
+
+@dataclass(frozen=True)
+class VolumeFiles:
+    """Location of one volume.
+
+    Attributes:
+        where: description of it, for error messages
+        nifti: its file, None if it is a DICOM series
+        slices: the slices of that series in the order of their positions, or none
+        channel: which volume of a 4-D NIfTI file, None if it has only one
+    """
+
+    where: str
+    nifti: Path | None = field(default=None, repr=False)
+    slices: tuple[ListedSlice, ...] = ()
+    channel: int | None = None
+
+    @property
+    def paths(self) -> list[Path]:
+        """All its files."""
+        return [self.nifti] if self.nifti else [*dict.fromkeys(s.file.path for s in self.slices)]
+
+    @property
+    def scanner(self) -> str:
+        """Acquisition group, "" if unknown."""
+        return self.slices[0].header.scanner if self.slices else ""
+
+
+@dataclass(frozen=True)
+class VolumeFacts:
+    """What reading a volume has shown.
+
+    Attributes:
+        geometry: where its voxels lie
+        scale: what its values seem to be, one of `scales.SCALES`
+        fingerprints: what it shares with copies: one for each DICOM slice, or for a NIfTI file
+        reasons: what was changed in the volume, or is in doubt
+        slice_reasons: the same for its DICOM slices, one for each slice that it concerns
+    """
+
+    geometry: Geometry
+    scale: str
+    fingerprints: tuple[bytes, ...] = field(repr=False)
+    reasons: tuple[Reason, ...]
+    slice_reasons: tuple[Reason, ...]
+
+    @property
+    def checksum(self) -> bytes:
+        """Hash of all values and their positions."""
+        return hashlib.sha256(repr((self.fingerprints, self.geometry)).encode()).digest()
+
+
+def read_volume(files: VolumeFiles) -> tuple[Array, VolumeFacts]:
+    """Read a volume on its own voxels. `VolumeFinder.check_volumes` turns the facts into notes.
+
+    Returns:
+        [slices, rows, columns] int16 HU, memory-mapped if large, and the facts
+
+    Raises:
+        DataError: E3xx; E320 for values that cannot be HU, E341 for a size that no patient has
+    """
+    reasons: list[Reason] = []
+    slice_reasons: list[Reason] = []
+    if files.nifti:
+        voxels, affine, reasons = read_nifti(files.nifti, files.where, files.channel)
+        geometry = Geometry.from_affine(affine, voxels.shape)
+        hu, changes = _convert_to_hu(voxels, files.where)
+        reasons += changes
+        fingerprints = [hashlib.sha256(hu.data).digest()]
+    else:
+        hu, geometry, fingerprints, slice_reasons = read_series(files.slices)
+        if not fingerprints:
+            raise NotASliceError(codes.CONSTANT_IMAGE, "their series is blank", where=files.where)
+    _check_extent(geometry, files.where)
+    reasons += [_UNEVEN] * (not geometry.is_even) + [_TILTED] * geometry.is_tilted
+    return hu, VolumeFacts(
+        geometry, find_scale(hu), tuple(fingerprints), tuple(reasons), tuple(slice_reasons)
+    )
+
+
+def inspect_volume(files: VolumeFiles) -> VolumeFacts | DataError:
+    """Return the facts of `read_volume`, or its error."""
+    try:
+        return read_volume(files)[1]
+    except DataError as error:
+        return error.with_traceback(None)
+
+
+def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[Reason]]:
+    """Round the values of a NIfTI file to int16, slice by slice.
+
+    Raises:
+        DataError: E320 if they are normalised; E332, a NotASliceError, if all are the same
+    """
+    hu, low, high, is_filled = allocate(voxels.shape, np.int16), np.inf, -np.inf, False
+    for k, image in enumerate(voxels):
+        values, finite = image.astype(np.float32), np.isfinite(image)
+        low, high = values.min(initial=low, where=finite), values.max(initial=high, where=finite)
+        is_filled |= not finite.all()
+        hu[k] = np.where(finite, np.rint(values.clip(-(2**15), 2**15 - 1)), PADDING_HU)
+    if high <= low:
+        raise NotASliceError(codes.CONSTANT_IMAGE, "every voxel has the same value", where=where)
+    if max(-low, high) < MAX_NORMALISED:
+        raise DataError(
+            codes.NOT_HOUNSFIELD,
+            f"its values cannot be HU, as all are within {MAX_NORMALISED} of 0"
+            " (scaled to 0..1, z-scored or a mask?)",
+            where=where,
+            fix="give the CT in HU, as it was before any normalisation",
+        )
+    return hu, [_NOT_FINITE] * is_filled
+
+
+def _check_extent(geometry: Geometry, where: str) -> None:
+    """Raise E341 for a volume whose lengths must be in another unit than its header says."""
+    extent = (np.linalg.norm(geometry.affine[:3, :3], axis=0) * geometry.shape).max()
+    if not MIN_EXTENT_MM <= extent <= MAX_EXTENT_MM:
+        raise DataError(
+            codes.INVALID_VOLUME,
+            f"its longest side is not that of a patient, so the unit of length is wrong: "
+            f"{extent:.3g} mm",
+            where=where,
+            fix="correct the voxel sizes, or xyzt_units of a NIfTI file",
+        )
