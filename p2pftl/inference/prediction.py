@@ -39,7 +39,6 @@ from p2pftl.inference.trained_model import TrainedModel
 
 BATCH = 256  # images in memory at once
 
-_NO_SEG = "no DICOM SEG, only NIfTI: the series lacks UIDs or other elements to refer to"
 _FAINT = Reason(
     codes.UNREADABLE_IMAGE,
     "have 16 bits and hardly any contrast in the range of the training images",
@@ -107,11 +106,7 @@ def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Pr
     with torch.no_grad():
         for path in paths:
             if "masks" in model.task.data_kinds:
-                for volume in _find_volumes(path, images["window"], result.notes):
-                    stem = masks / f"{len(result.rows) + 1:04d}"
-                    result.rows.append(_segment_volume(model, volume, stem))
-                    if volume.slices and "dicom_seg" not in result.rows[-1]:
-                        result.notes.append(f"{codes.MISSING_MASK} {stem.name}: {_NO_SEG}")
+                _segment_volumes(model, path, masks, result)
                 continue
             read = _read_slices if images["unit"] == "HU" else _read_pictures
             read = _read_volumes if images["slices"] else read
@@ -274,18 +269,23 @@ def _name_volume(volume: VolumeFiles) -> str:
     return str(volume.nifti or volume.slices[0].file.path)
 
 
-def _segment_volume(model: TrainedModel, volume: VolumeFiles, stem: Path) -> Row:
-    """Write the mask of a volume on its own voxels; return its files and each structure's ml."""
+def _segment_volumes(model: TrainedModel, path: Path, masks: Path, result: Predictions) -> None:
+    """Write the mask of each volume; add a row with its files and each structure's ml."""
     images, names = model.card["input"], model.data.classes
-    (centre, width), spacing = images["window"], tuple(images["spacing"])
-    hu, facts = read_volume(volume)
-    geometry = facts.geometry
-    box = find_box(hu, np.broadcast_to(0, hu.shape), centre - width / 2)
-    grid = choose_grid(geometry, box, spacing)
-    voxels = resample_image(hu, geometry, grid)
-    cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, (centre, width), names)
-    (answer,) = model.task.predict(model.network, cohort, model.card)["mask"]
-    mask, affine = restore_labels(answer, grid, geometry), geometry.affine
-    row: Row = {"file": _name_volume(volume), **write_masks(mask, affine, volume, names, stem)}
-    ml = geometry.measure_ml(mask, len(names))
-    return row | {f"{name} ml": round(float(ml[k]), 2) for k, name in enumerate(names, 1)}
+    window, spacing = tuple(images["window"]), tuple(images["spacing"])
+    first, reasons = len(result.rows), []
+    for volume in _find_volumes(path, window, result.notes):
+        hu, facts = read_volume(volume)
+        geometry = facts.geometry
+        box = find_box(hu, np.broadcast_to(0, hu.shape), window[0] - window[1] / 2)
+        grid = choose_grid(geometry, box, spacing)
+        voxels = resample_image(hu, geometry, grid)
+        cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)
+        (answer,) = model.task.predict(model.network, cohort, model.card)["mask"]
+        mask, stem = restore_labels(answer, grid, geometry), masks / f"{len(result.rows) + 1:04d}"
+        files, changes = write_masks(mask, geometry, volume, names, stem)
+        reasons += changes
+        ml = geometry.measure_ml(mask, len(names)).tolist()
+        sizes = {f"{name} ml": round(ml[k], 2) for k, name in enumerate(names, 1)}
+        result.rows.append({"file": _name_volume(volume), **files, **sizes})
+    result.notes += map(str, count_reasons(reasons, len(result.rows) - first, "masks"))

@@ -15,6 +15,7 @@ from p2pftl.data.volumes.geometry import Affine, Array, Geometry, Shape, Vector
 
 # larger arrays lie in a file without a name, so that the system can take them out of memory
 MEMORY_CAP = 64 * 2**20  # bytes
+_MAX_SUBDIVISION = 4  # of a usual slice, so that one very thin slice does not make a huge grid
 _DIGITS = 6  # of an index; noise beyond them must not decide between two voxels that are as near
 
 
@@ -38,14 +39,15 @@ class Grid:
         return tuple(slice(*limit) for limit in self.limits)
 
 
-def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector) -> Grid:
+def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector | None) -> Grid:
     """Return a grid over the part `box` of a volume, see `find_box`.
 
     One of its planes is parallel to the slices, so that an oblique scan is not rotated. The shear
     of tilted slices is undone.
 
     Args:
-        spacing: distance of the voxels of the grid along its axes in mm
+        spacing: distance of the voxels of the grid along its axes in mm; None for that of the
+            pixels and of the thin slices
     """
     part = geometry.crop(box)
     normal, steps = part.normal, np.array([part.row_step, part.column_step])
@@ -54,6 +56,9 @@ def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector) -> 
     # the axes that are nearest to head, back and left
     order = max(permutations(range(3)), key=lambda o: np.abs(axes[o, (2, 1, 0)]).sum())
     axes = axes[list(order)] * np.where(axes[order, (2, 1, 0)] < 0, -1, 1)[:, None]
+    if spacing is None:
+        thin = max(min(part.thicknesses), np.median(part.thicknesses) / _MAX_SUBDIVISION)
+        spacing = tuple(np.array([thin, *np.linalg.norm(steps, axis=1)])[list(order)])
     # the eight corners of each slice
     outline = np.array(list(product(*((-0.5, size - 0.5) for size in part.shape[1:])))) @ steps
     faces = [part.corners + np.outer(part.thicknesses, side * normal) for side in (-0.5, 0.5)]

@@ -14,12 +14,14 @@ from pydicom import dcmread
 from pydicom.dataset import Dataset
 from pydicom.uid import generate_uid
 
-from p2pftl import __version__
+from p2pftl import __version__, codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.dicom.header_parser import CT_STORAGE
 from p2pftl.data.dicom.slice_file import MULTI_FRAME_FILE_CAP, open_dicom_file, silence_pydicom
+from p2pftl.data.findings import Reason
 from p2pftl.data.volumes.dicom_masks import DAMAGES
-from p2pftl.data.volumes.geometry import Affine, Array
+from p2pftl.data.volumes.geometry import Array, Geometry
+from p2pftl.data.volumes.grid import choose_grid, resample_labels
 from p2pftl.data.volumes.nifti import RAS_TO_LPS
 from p2pftl.data.volumes.volume_reader import VolumeFiles
 
@@ -34,45 +36,88 @@ _REQUIRED = (
     "StudyDate",
     "StudyTime",
 )
+# all that places the voxels of a NIfTI file; its other fields can name the patient
+_PLACEMENT = (
+    *("pixdim", "xyzt_units", "qform_code", "sform_code", "srow_x", "srow_y", "srow_z"),
+    *("quatern_b", "quatern_c", "quatern_d", "qoffset_x", "qoffset_y", "qoffset_z"),
+)
+_NO_SEG = Reason(
+    codes.MISSING_MASK, "are only NIfTI, no DICOM SEG: the series lacks UIDs or other elements"
+)
+_RESAMPLED = Reason(
+    codes.IMAGE_CONVERTED,
+    "are resampled to an even, rectangular grid in NIfTI, as their slices are tilted or unevenly"
+    " spaced; the DICOM SEG lies on the slices themselves",
+)
 
 
 def write_masks(
-    mask: Array, affine: Affine, volume: VolumeFiles, names: Sequence[str], stem: Path
-) -> dict[str, str]:
-    """Write a mask, and return "mask" and maybe "dicom_seg" -> file. Only the owner can read them.
-
-    There is no DICOM SEG for a series that lacks what it must refer to, such as its UIDs.
+    mask: Array, geometry: Geometry, volume: VolumeFiles, names: Sequence[str], stem: Path
+) -> tuple[dict[str, str], list[Reason]]:
+    """Write a mask as NIfTI, and for a series also as DICOM SEG. Only the owner can read them.
 
     Args:
         mask: uint8 on the voxels of `read_volume(volume)`: 0, or the number of a structure from 1
-        affine: voxel indices to mm, in DICOM's coordinates
         stem: path of the files without a suffix
-    """
-    import nibabel  # an extra of its own
 
-    axes = [2, 1, 0]  # viewers expect columns, rows, slices
-    image: Any = nibabel.Nifti1Image(mask.transpose(axes), RAS_TO_LPS @ affine[:, [*axes, 3]])  # type: ignore[no-untyped-call]
-    image.header.set_xyzt_units("mm")
+    Returns:
+        "mask" and maybe "dicom_seg" -> file, and in what they are not as usual
+    """
+    reasons, segmentation = [], b""
+    if volume.nifti:
+        image = _place_like_file(mask, volume.nifti)
+    else:
+        segmentation = _encode_segmentation(mask, volume, names)
+        is_regular = geometry.is_even and not geometry.is_tilted
+        image = _place_in_patient(mask, geometry, is_regular)
+        reasons = [_NO_SEG] * (not segmentation) + [_RESAMPLED] * (not is_regular)
     contents = {"mask": (".nii.gz", gzip.compress(image.to_bytes(), 1, mtime=0))}
-    if volume.slices and (segmentation := _encode_segmentation(mask, volume, names)):
+    if segmentation:
         contents["dicom_seg"] = ".dcm", segmentation
     make_private_folder(stem.parent)
     for suffix, content in contents.values():
         write_atomically(stem.with_suffix(suffix), content, mode=0o600)
-    return {key: str(stem.with_suffix(suffix)) for key, (suffix, _) in contents.items()}
+    return {key: str(stem.with_suffix(suffix)) for key, (suffix, _) in contents.items()}, reasons
+
+
+def _place_like_file(mask: Array, volume: Path) -> Any:
+    """Return a NIfTI image with the very fields of its volume, which programs read differently."""
+    import nibabel  # an extra of its own
+
+    with silence_pydicom():
+        source: Any = nibabel.load(volume)
+    image = type(source)(mask.T, None)
+    for name in _PLACEMENT:
+        image.header[name] = source.header[name]
+    return image
+
+
+def _place_in_patient(mask: Array, geometry: Geometry, is_regular: bool) -> Any:
+    """Return a NIfTI image of the mask of a series; ITK opens only rectangular grids."""
+    import nibabel
+
+    affine = geometry.affine
+    if not is_regular:
+        grid = choose_grid(geometry, (slice(None),) * 3, None)
+        mask, affine = resample_labels(mask, geometry, grid), np.array(grid.affine)
+    image: Any = nibabel.Nifti1Image(mask.T, None)  # type: ignore[no-untyped-call]
+    for set_form in (image.set_qform, image.set_sform):
+        set_form(RAS_TO_LPS @ affine[:, [2, 1, 0, 3]], "scanner")
+    image.header.set_xyzt_units("mm")
+    return image
 
 
 def _encode_segmentation(mask: Array, volume: VolumeFiles, names: Sequence[str]) -> bytes:
     import highdicom
-    from pydicom.sr.codedict import codes
+    from pydicom.sr.codedict import codes as concepts
 
     first = volume.slices[0].header
     if not (first.study and first.series and first.instance):
         return b""
     algorithm = highdicom.AlgorithmIdentificationSequence(
-        "p2pftl", codes.DCM.ArtificialIntelligence, __version__
+        "p2pftl", concepts.DCM.ArtificialIntelligence, __version__
     )
-    tissue = codes.SCT.Tissue
+    tissue = concepts.SCT.Tissue
     segments = [
         highdicom.seg.SegmentDescription(number, name[:64], tissue, tissue, "AUTOMATIC", algorithm)
         for number, name in enumerate(names, 1)

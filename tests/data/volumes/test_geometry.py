@@ -1,0 +1,112 @@
+"""Every voxel keeps its place in the patient: from the file to the training grid, and back."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from p2pftl.data.volumes.geometry import Geometry
+from p2pftl.data.volumes.grid import choose_grid, resample_image, resample_labels, restore_labels
+from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
+from p2pftl.errors import DataError
+from tests.data.volumes.scans import (
+    BALL_HU,
+    BALL_ML,
+    CENTRE,
+    EVEN,
+    OBLIQUE,
+    RADIUS,
+    SERIES,
+    find_volume,
+    scan_nifti,
+    scan_series,
+)
+
+ALL = (slice(None),) * 3
+AXES = {
+    "left-handed": np.diag([-1, 1, 1]),
+    "oblique": OBLIQUE,
+    "sagittal": [[0, 0, 1], [1, 0, 0], [0, -1, 0]],
+    "sheared between slices": [[1, 0, 0], [0, 1, 0.35], [0, 0, 1]],
+    "sheared within slices": [[1, 0.35, 0], [0, 1, 0], [0, 0, 1]],
+}
+
+
+def check_ball(files: VolumeFiles) -> None:
+    """Check place, shape and size of the ball on the volume's voxels and on a training grid."""
+    hu, facts = read_volume(files)
+    geometry, mask = facts.geometry, (hu == BALL_HU).astype(np.uint8)
+    assert geometry.measure_ml(mask, 1)[1] == pytest.approx(BALL_ML, rel=0.03)
+    grid = choose_grid(geometry, np.s_[1:, 2:-1, 1:], (1.0, 1.25, 1.0))
+    affine, labels = np.array(grid.affine), resample_labels(mask, geometry, grid)
+    np.testing.assert_allclose(
+        affine[:3, :3].T @ affine[:3, :3], np.diag([1, 1.25**2, 1]), atol=1e-9
+    )
+    assert (affine[(2, 1, 0), (0, 1, 2)] > 0.7).all()  # up, back and left
+    for ball in (labels, resample_image(hu, geometry, grid) > 50):
+        points = np.argwhere(ball) @ affine[:3, :3].T + affine[:3, 3]
+        np.testing.assert_allclose(points.mean(0), CENTRE, atol=0.4)
+        # a sheared ball would have covariances of about 13
+        np.testing.assert_allclose(np.cov(points.T), np.eye(3) * RADIUS**2 / 5, atol=6)
+    np.testing.assert_array_equal(restore_labels(labels, grid, geometry), mask)
+
+
+@pytest.mark.parametrize("name", SERIES)
+def test_a_ball_in_a_series_stays_round_and_in_its_place(tmp_path: Path, name: str) -> None:
+    files = find_volume(scan_series(tmp_path, **SERIES[name]))
+    check_ball(files)
+    told = " ".join(reason.text for reason in read_volume(files)[1].reasons)
+    assert [word in told for word in ("tilted", "uneven")] == ["tilted" in name, "uneven" in name]
+
+
+@pytest.mark.parametrize("name", AXES)
+def test_a_ball_in_a_nifti_file_stays_round_and_in_its_place(tmp_path: Path, name: str) -> None:
+    files = find_volume(tmp_path / "ct.nii", scan_nifti(AXES[name]))
+    check_ball(files)
+    assert len(read_volume(files)[1].reasons) == ("sheared" in name)
+
+
+def test_what_a_tilted_series_has_not_scanned_is_air_without_a_label() -> None:
+    affine = np.eye(4)
+    affine[1, 0] = 1  # each slice lies one row further back
+    geometry = Geometry.from_affine(affine, (3, 3, 2))
+    grid, ones = choose_grid(geometry, ALL, (1, 1, 1)), np.ones((3, 3, 2), np.uint8)
+    labels = resample_labels(ones, geometry, grid)
+    assert (labels.shape, labels.sum()) == ((2, 5, 3), 18)
+    np.testing.assert_array_equal(resample_image(ones, geometry, grid), np.where(labels, 1, -1024))
+
+
+def test_a_slice_reaches_halfway_to_its_neighbours() -> None:
+    corners = np.array([[0, 0, z] for z in (12.0, 6, 3, 0)])
+    geometry = Geometry.from_corners(corners, np.array([[0, 10.0, 0], [10, 0, 0]]), (4, 1, 1))
+    np.testing.assert_allclose(geometry.voxel_ml, [0.6, 0.45, 0.3, 0.3])
+    points = np.array([[0, 0, z] for z in (15.1, 14.9, 9.1, 8.9, 4.4, -1.4, -1.6)])
+    assert np.rint(geometry.find_slices(points)).tolist() == [-1, 0, 0, 1, 2, 3, 4]
+
+
+def test_rounded_positions_are_even_and_small_differences_that_add_up_are_not(
+    tmp_path: Path,
+) -> None:
+    rounded = scan_series(tmp_path / "a", positions=(np.arange(12) * 0.625).round(2))
+    drifting = scan_series(tmp_path / "b", positions=np.cumsum([2.9] * 6 + [3.0] * 6))
+    assert read_volume(find_volume(rounded))[1].geometry.is_even
+    assert not read_volume(find_volume(drifting))[1].geometry.is_even
+
+
+def test_one_missing_slice_is_interpolated_with_a_note(tmp_path: Path) -> None:
+    files = find_volume(scan_series(tmp_path, positions=EVEN[:11] + EVEN[12:]))
+    assert [reason.code for reason in read_volume(files)[1].slice_reasons] == ["E327"]
+
+
+@pytest.mark.parametrize(
+    "positions",
+    [(0, 3, 6, 15, 18, 21), (0, 3, 6, 9, 40), (0, 3, 30, 57, 60, 63), (0, 3, 3, 6), (0, 3, 30)],
+    ids=["two missing", "one far away", "one in a hole", "double", "three slices"],
+)
+def test_large_gaps_and_double_positions_are_refused(
+    tmp_path: Path, positions: tuple[int, ...]
+) -> None:
+    with pytest.raises(DataError, match="E341"):
+        find_volume(scan_series(tmp_path, positions=positions))

@@ -1,0 +1,109 @@
+"""A written mask lies on its volume in SimpleITK, nibabel and highdicom."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import highdicom
+import nibabel
+import numpy as np
+import pytest
+import SimpleITK
+from pydicom import dcmread
+
+from p2pftl.data.volumes.mask_writer import write_masks
+from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
+from tests.data.ct_volume import SECRET
+from tests.data.volumes.scans import (
+    BALL_HU,
+    BALL_ML,
+    CENTRE,
+    OBLIQUE,
+    SERIES,
+    draw_ball,
+    find_volume,
+    scan_nifti,
+    scan_series,
+)
+
+
+def write_ball(files: VolumeFiles, folder: Path) -> tuple[dict[str, str], list[str]]:
+    """Write the mask of the ball; return its files and the codes of the notes."""
+    hu, facts = read_volume(files)
+    mask = (hu == BALL_HU).astype(np.uint8)
+    written, reasons = write_masks(mask, facts.geometry, files, ["ball"], folder / "masks" / "1")
+    return written, [reason.code for reason in reasons]
+
+
+def check_with_itk(mask_file: str, volume: SimpleITK.Image) -> None:
+    """Lay the mask on the volume by their positions, as a viewer does."""
+    mask = SimpleITK.ReadImage(mask_file)
+    laid = SimpleITK.Resample(mask, volume, interpolator=SimpleITK.sitkNearestNeighbor)
+    expected = SimpleITK.GetArrayFromImage(volume) == BALL_HU
+    np.testing.assert_array_equal(SimpleITK.GetArrayFromImage(laid), expected)
+
+
+def make_odd_nifti(name: str) -> Any:
+    axes = {"flipped": np.diag([-1, 1, -1]), "not quite orthonormal": OBLIQUE.round(4)}
+    image = scan_nifti(axes.get(name, OBLIQUE), name if name in ("meter", "micron") else "mm")
+    if name in ("no orientation", "only qform"):
+        image = nibabel.Nifti1Image(image.dataobj, None, image.header)
+        image.header["sform_code"], image.header["qform_code"] = 0, name == "only qform"
+    elif name == "two forms":
+        image.set_qform(np.diag([2.5, 2, 3, 1]), "scanner", update_affine=False)
+    return image
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("flipped", "oblique", "not quite orthonormal", "meter", "micron"),
+        *("no orientation", "only qform", "two forms"),
+    ],
+)
+def test_the_mask_of_a_nifti_file_lies_on_it(tmp_path: Path, name: str) -> None:
+    image, file = make_odd_nifti(name), tmp_path / "ct.nii.gz"
+    image.header["descrip"] = SECRET
+    written, notes = write_ball(find_volume(file, image), tmp_path)
+    assert (list(written), notes) == (["mask"], [])
+    volume, mask = nibabel.load(file), nibabel.load(written["mask"])
+    np.testing.assert_array_equal(mask.affine, volume.affine)
+    np.testing.assert_array_equal(mask.get_fdata(), volume.get_fdata() == BALL_HU)
+    assert SECRET.encode() not in mask.to_bytes()
+    if name != "not quite orthonormal":  # which ITK refuses, volume and mask alike
+        check_with_itk(written["mask"], SimpleITK.ReadImage(file))
+
+
+@pytest.mark.parametrize("name", SERIES)
+def test_the_masks_of_a_series_lie_on_it(tmp_path: Path, name: str) -> None:
+    folder = scan_series(tmp_path / "series", **SERIES[name])
+    written, notes = write_ball(find_volume(folder), tmp_path)
+    slices = {data.SOPInstanceUID: data for data in map(dcmread, folder.iterdir())}
+    segmentation = highdicom.seg.segread(written["dicom_seg"])
+    frames = segmentation.get_pixels_by_source_instance(
+        list(slices), combine_segments=True, assert_missing_frames_are_empty=True
+    )
+    expected = [data.pixel_array == BALL_HU + 1024 for data in slices.values()]
+    np.testing.assert_array_equal(frames, expected)
+    for number, frame in enumerate(segmentation.pixel_array, 1):
+        place = highdicom.spatial.PixelToReferenceTransformer.for_image(segmentation, number)
+        assert (draw_ball(place(np.argwhere(frame)[:, ::-1])) == BALL_HU).all()
+
+    image, itk = nibabel.load(written["mask"]), SimpleITK.ReadImage(written["mask"])
+    voxels = np.argwhere(image.get_fdata())
+    points = nibabel.affines.apply_affine(image.affine, voxels) * (-1, -1, 1)
+    by_itk = [itk.TransformIndexToPhysicalPoint(index) for index in voxels.tolist()]
+    np.testing.assert_allclose(by_itk, points, atol=1e-3)
+    if "tilted" in name or "uneven" in name:
+        assert notes == ["E328"]
+        np.testing.assert_allclose(points.mean(0), CENTRE, atol=0.7)
+        assert len(points) * np.prod(itk.GetSpacing()) / 1000 == pytest.approx(BALL_ML, rel=0.05)
+    else:
+        assert notes == []
+        files = SimpleITK.ImageSeriesReader.GetGDCMSeriesFileNames(str(folder))
+        check_with_itk(written["mask"], SimpleITK.ReadImage(files))
+        volume = segmentation.get_volume(combine_segments=True)
+        places = volume.map_indices_to_reference(np.argwhere(volume.array))
+        assert len(places) == len(points)
+        np.testing.assert_allclose(places.mean(0), points.mean(0), atol=1e-3)
