@@ -13,7 +13,6 @@ from p2pftl.data.archives import find_archive
 from p2pftl.data.files import (
     check_regular_file,
     list_files,
-    name_file_by_rank,
     natural_sort_key,
     translate_os_error,
 )
@@ -25,6 +24,7 @@ from p2pftl.errors import DataError
 TABLE_COLUMNS = "image,mask[,patient][,site][,split][,structures]"
 NNUNET_FILE = "dataset.json"
 NNUNET_CAP = 64 * 2**20  # bytes
+_CT_NAME = re.compile(r"(?i)(?<![a-z])(cb|ce|nc)?ct(a|res)?(?![a-z])")  # not SPECT or nonCT
 _CHANNEL = re.compile(r"_(\d{4})(?=\.nii(\.gz)?$)")
 
 
@@ -147,26 +147,53 @@ def _read_cases_table(table: str, root: Path) -> CaseList:
 def _list_nnunet_cases(path: str, root: Path) -> CaseList:
     """List imagesTr and labelsTr, and imagesTs and labelsTs as test set if both exist.
 
-    Only the first channel of an image is read. Names without a channel, as in the Medical
-    Segmentation Decathlon, are allowed.
+    Only the CT channel is read: a file of its own, or in the Medical Segmentation Decathlon a part
+    of a 4-D file.
     """
     labels = _read_nnunet_labels(root / NNUNET_FILE, f"{path}: {NNUNET_FILE}")
+    channel, findings = _find_ct_channel(root / NNUNET_FILE, f"{path}: {NNUNET_FILE}")
     cases = []
     for images, masks, split in (("imagesTr", "labelsTr", ""), ("imagesTs", "labelsTs", "test")):
         if split and not (root / masks).is_dir():
             continue
-        files = [
-            file
-            for file in list_files(root / images)
-            if not (channel := _CHANNEL.search(file.name)) or channel[1] == "0000"
-        ]
+        # a case that has only other channels stays, so that it is refused and not overlooked
+        ending = f"_{channel or 0:04d}"
+        files = {f.with_name(_CHANNEL.sub(ending, f.name)): 0 for f in list_files(root / images)}
         for number, file in enumerate(files, 1):
-            where = name_file_by_rank(f"{path}/{images}", number, len(files))
+            where = f"{path}/{images}: CT of case {number} of {len(files)} (sorted by name)"
             name = _CHANNEL.sub("", file.name)
-            cases.append(Case(where, file, root / masks / name, name, split=split))
+            part = channel if name == file.name else None
+            cases.append(Case(where, file, root / masks / name, name, split=split, channel=part))
     if not cases:
         raise DataError(codes.DATA_NOT_FOUND, "imagesTr holds no images", where=path)
-    return CaseList(tuple(cases), labels)
+    return CaseList(tuple(cases), labels, findings)
+
+
+def _find_ct_channel(file: Path, where: str) -> tuple[int | None, tuple[Finding, ...]]:
+    """Return the number of the CT among several channels or else None, and what is in doubt.
+
+    Args:
+        file: a dataset.json that is known to be valid JSON
+
+    Raises:
+        DataError: E334 if there are several channels, and none is a CT
+    """
+    content = json.loads(file.read_bytes())
+    names = content.get("channel_names") or content.get("modality") or {0: "CT"}
+    if not isinstance(names, dict) or not all(str(number).isdecimal() for number in names):
+        fix = 'write "channel_names": {"0": "CT"}'
+        raise DataError(codes.INVALID_MANIFEST, "its channels are no numbers", where=where, fix=fix)
+    texts = {int(number): str(name) for number, name in names.items()}
+    found = [number for number in sorted(texts) if _CT_NAME.search(texts[number])]
+    found.sort(key=lambda number: texts[number].upper() != "CT")  # before "PET of PET/CT"
+    if len(names) == 1:
+        doubt = Finding(codes.NOT_HOUNSFIELD, f"the channel in {NNUNET_FILE} is not called CT")
+        return None, () if found else (doubt,)
+    if not found:
+        problem, fix = f"none of its {len(names)} channels is called CT", "give that name to the CT"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+    problem = f"of {len(names)} channels in {NNUNET_FILE} only the CT in {found[0]} is read"
+    return found[0], (Finding(codes.NOT_A_CT_SLICE, problem),)
 
 
 def _read_nnunet_labels(file: Path, where: str) -> dict[str, int]:

@@ -126,7 +126,7 @@ def test_nnunet_folders_are_read_as_they_are(tmp_path: Path) -> None:
     cohort = read(tmp_path, {})
     assert cohort.structures == ("tumour", "liver")
     assert np.array_equal(cohort.masks[3], np.choose(MASK, (0, 2, 1)))
-    write_nifti(tmp_path / "imagesTr" / "other_0001.nii.gz", HU)  # another channel
+    write_nifti(tmp_path / "imagesTr" / f"{SECRET}_0_0001.nii.gz", HU)  # another channel
     write_nifti(tmp_path / "imagesTr" / "decathlon_7.nii.gz", HU)
     write_nifti(tmp_path / "labelsTr" / "decathlon_7.nii.gz", MASK)
     assert len(read(tmp_path, {})) == 5

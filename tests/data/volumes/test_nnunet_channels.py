@@ -1,0 +1,66 @@
+"""Of the channels of an nnU-Net data set, the CT is read."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import nibabel
+import numpy as np
+import pytest
+
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.errors import DataError
+from tests.data.ct_volume import PIXEL_MM, SECRET, SLICE_MM, make_volume, write_nifti
+
+HU, MASK = make_volume()
+PET = (HU + 200) * 20
+
+
+def write_set(root: Path, names: list[str], key: str = "channel_names") -> Volumes:
+    """Write one case whose last channel is the CT."""
+    for number, image in enumerate([PET] * (len(names) - 1) + [HU]):
+        write_nifti(root / "imagesTr" / f"{SECRET}_{number:04d}.nii.gz", image)
+    write_nifti(root / "labelsTr" / f"{SECRET}.nii.gz", MASK)
+    content = {key: dict(enumerate(names)), "labels": {"background": 0, "liver": 1, "tumour": 2}}
+    (root / "dataset.json").write_text(json.dumps(content))
+    return Volumes(str(root), spacing=(SLICE_MM, PIXEL_MM, PIXEL_MM))
+
+
+def check_ct(source: Volumes, code: str) -> None:
+    catalogue = source.list_samples({}, 0)
+    np.testing.assert_array_equal(source.read(catalogue.samples).volumes[0], HU)
+    assert [note[:4] for note in catalogue.notes if "channel" in note] == [code]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [["PET", "CT"], ["SUV", "CTres"], ["SPECT", "T2", "ct_venous"], ["PET of PET/CT", "CT"]],
+)
+def test_the_channel_called_ct_is_read(tmp_path: Path, names: list[str]) -> None:
+    check_ct(write_set(tmp_path, names), "E319")
+
+
+def test_the_ct_is_taken_from_a_4d_file(tmp_path: Path) -> None:
+    source = write_set(tmp_path, ["PET", "CT"], "modality")
+    files = sorted((tmp_path / "imagesTr").iterdir())
+    nibabel.save(nibabel.concat_images(files), tmp_path / "imagesTr" / f"{SECRET}.nii.gz")
+    for file in files:
+        file.unlink()
+    check_ct(source, "E319")
+
+
+def test_a_single_channel_of_another_name_is_read_with_a_note(tmp_path: Path) -> None:
+    check_ct(write_set(tmp_path, ["nonCT"]), "E320")
+
+
+def test_channels_without_a_ct_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"E334 .*dataset\.json"):
+        write_set(tmp_path, ["T2", "ADC"]).list_samples({}, 0)
+
+
+def test_a_case_that_lacks_its_ct_is_refused(tmp_path: Path) -> None:
+    source = write_set(tmp_path, ["PET", "CT"])
+    (tmp_path / "imagesTr" / f"{SECRET}_0001.nii.gz").unlink()
+    with pytest.raises(DataError, match=r"E301 .*case 1 of 1"):
+        source.list_samples({}, 0)
