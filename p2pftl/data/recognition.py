@@ -26,7 +26,13 @@ from p2pftl.data.files import is_text_file
 from p2pftl.data.manifest import Manifest, read_manifest
 from p2pftl.data.sources.image_file import FORMATS, PictureDecoder
 from p2pftl.data.tables import read_table
-from p2pftl.data.volumes.cases import NNUNET_FILE, Case, list_cases
+from p2pftl.data.volumes.cases import (
+    NNUNET_FILE,
+    UNKNOWN_SITE,
+    Case,
+    is_totalsegmentator,
+    list_cases,
+)
 from p2pftl.data.volumes.dicom_masks import list_structure_names
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.nifti import (
@@ -35,6 +41,7 @@ from p2pftl.data.volumes.nifti import (
     read_nifti_mask,
     require_volume_readers,
 )
+from p2pftl.data.volumes.scales import SHIFTED, find_scale
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, identify_files
 from p2pftl.errors import DataError
 from p2pftl.terminal_text import format_count
@@ -91,6 +98,8 @@ def recognise_data(folder: Path) -> RecognisedData:
         DataError: E301 if it is missing, has no images or mixes formats; E3xx of the readers
     """
     root = Path(os.path.normpath(folder.expanduser()))
+    if is_totalsegmentator(root):
+        return _describe_totalsegmentator(root)
     files = [Path(os.path.normpath(file)) for file in list_unfolded_files(root)]
     if root / NNUNET_FILE in files and (root / "imagesTr").is_dir():
         return _describe_masks(root, "in nnU-Net's layout")
@@ -190,10 +199,10 @@ def _choose_picture_window(pictures: Sequence[Path]) -> dict[str, object]:
 
 
 def _holds_offset_values(volume: Path) -> bool:
-    """Return whether a NIfTI volume has no air below 0, as with HU + 1024."""
+    """Return whether a NIfTI volume seems to hold HU + 1024."""
     require_volume_readers()
     with suppress(DataError):
-        return bool(read_nifti(volume, "")[0].min() >= 0)
+        return find_scale(read_nifti(volume, "")[0]) == SHIFTED
     return False
 
 
@@ -444,6 +453,20 @@ def _describe_masks(
     )
     patients = len({case.patient for case in cases})
     return RecognisedData("volumes", found, base, patients, keys, pairs)
+
+
+def _describe_totalsegmentator(root: Path) -> RecognisedData:
+    """Return the source `volumes`, with a twin for each institute that is large enough."""
+    listing = list_cases(str(root), None)
+    found = (
+        f"{format_count(len(listing.cases), 'volume')} with masks of"
+        f" {format_count(len(listing.structures), 'structure')}, in TotalSegmentator's layout"
+    )
+    data = RecognisedData("volumes", found, root, len(listing.cases))
+    sites = {case.site for case in listing.cases} - {*listing.find_small_sites(), UNKNOWN_SITE}
+    if len(sites) < 2:
+        return data
+    return replace(data, keys={"sites": sorted(sites), "split": "site"}, sites=len(sites))
 
 
 def _make_pattern(name: str) -> str:

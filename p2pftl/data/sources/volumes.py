@@ -19,7 +19,7 @@ from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.patients import hash_samples, name_by_path, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.case_reader import find_case_files, read_case
-from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, list_cases
+from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.data.volumes.grid import choose_grid, find_box, resample_image, resample_labels
 from p2pftl.data.volumes.nifti import require_volume_readers
@@ -40,7 +40,7 @@ class Volumes(SiteSource):
 
     Attributes:
         path: folder with one folder per patient, which holds the volume and its masks; or a folder
-            of nnU-Net with dataset.json; or a table
+            of nnU-Net with dataset.json, or of TotalSegmentator with meta.csv; or a table
             `image,mask[,patient][,site][,split][,structures]`
         manifest: such a table, if its files are relative to `path` and not to its own folder
         structures: structure -> regular expression for its whole name: a region of an RTSTRUCT, a
@@ -52,6 +52,8 @@ class Volumes(SiteSource):
         window: (centre, width) in HU
         series: which DICOM series are used; null: all
         kernels: name in DICOM headers -> group, for kernels that are not known or not grouped right
+        site_by: whether a site of TotalSegmentator is an institute, or a scanner's maker and model
+        sites: the sites whose cases are used, of a table or TotalSegmentator; empty: all
         broken: refuse the data if a file is bad or a series is no volume, or skip and count it
         assume_hu: take values for HU whose DICOM header says that their unit is unspecified
     """
@@ -66,6 +68,8 @@ class Volumes(SiteSource):
     kernels: dict[str, BuiltInKernel] = field(default_factory=dict)
     broken: Literal["refuse", "skip"] = "refuse"
     assume_hu: bool = False
+    site_by: SiteKind = "institute"
+    sites: tuple[str, ...] = ()
     has_masks: ClassVar[bool] = True
     classes_key: ClassVar[str] = "structures"
 
@@ -81,7 +85,7 @@ class Volumes(SiteSource):
             DataError: E3xx
         """
         require_volume_readers()
-        listing = list_cases(self.path, self.manifest)
+        listing = list_cases(self.path, self.manifest, self.site_by).select_sites(self.sites)
         patterns = self._compile_patterns(listing)
         structures = tuple(patterns)
         if self.at_site:
@@ -136,7 +140,7 @@ class Volumes(SiteSource):
         Raises:
             DataError: E3xx
         """
-        listing = list_cases(self.path, self.manifest)
+        listing = list_cases(self.path, self.manifest, self.site_by).select_sites(self.sites)
         patterns = self._compile_patterns(listing)
         names = tuple(patterns)
         volumes, masks = [], []
@@ -169,7 +173,7 @@ class Volumes(SiteSource):
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
         """Return the positions of the structures with a mask; read cases until all are found."""
-        listing = list_cases(self.path, self.manifest)
+        listing = list_cases(self.path, self.manifest, self.site_by).select_sites(self.sites)
         patterns = self._compile_patterns(listing)
         names = tuple(patterns)
         found = np.zeros(len(names), np.bool_)
@@ -190,7 +194,9 @@ class Volumes(SiteSource):
             DataError: E333 for structures that are missing, unknown, or no regular expression
         """
         problem, fix = "", ""
-        texts = self.structures or {name: re.escape(name) for name in listing.labels}
+        texts = self.structures or {
+            name: re.escape(name) for name in listing.labels or listing.structures
+        }
         patterns = {}
         for name, text in texts.items():
             try:

@@ -1,12 +1,14 @@
-"""Lists of volumes and their masks: folders of patients, nnU-Net's folders, and tables."""
+"""Lists of volumes and their masks: folders of patients, nnU-Net, TotalSegmentator, tables."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Literal
 
 from p2pftl import codes
 from p2pftl.data.archives import find_archive
@@ -18,12 +20,19 @@ from p2pftl.data.files import (
 )
 from p2pftl.data.findings import Finding
 from p2pftl.data.manifest import TEXT_CAP, parse_split, resolve_cell_path
-from p2pftl.data.tables import read_table
-from p2pftl.errors import DataError
+from p2pftl.data.tables import Table, read_table
+from p2pftl.data.volumes.nifti import get_stem
+from p2pftl.errors import DataError, suggest_name
+
+SiteKind = Literal["institute", "scanner"]
 
 TABLE_COLUMNS = "image,mask[,patient][,site][,split][,structures]"
 NNUNET_FILE = "dataset.json"
 NNUNET_CAP = 64 * 2**20  # bytes
+META_FILE, IMAGE_FILE, MASK_FOLDER = "meta.csv", "ct.nii.gz", "segmentations"  # TotalSegmentator
+UNKNOWN_SITE = "unknown"
+MIN_SITE_CASES = 4  # two to train on, one to validate on, and one to test on
+_SITE_COLUMNS = {"institute": ("institute",), "scanner": ("manufacturer", "scanner_model")}
 _CT_NAME = re.compile(r"(?i)(?<![a-z])(cb|ce|nc)?ct(a|res)?(?![a-z])")  # not SPECT or nonCT
 _CHANNEL = re.compile(r"_(\d{4})(?=\.nii(\.gz)?$)")
 
@@ -61,6 +70,7 @@ class CaseList:
         findings: what was guessed in reading the table
         names_patients: whether a table says which patient each case is of
         complete: whether every structure was looked for in every case, so that none is unknown
+        structures: names of the mask files, if the data set has one for each structure
     """
 
     cases: tuple[Case, ...]
@@ -68,14 +78,46 @@ class CaseList:
     findings: tuple[Finding, ...] = ()
     names_patients: bool = False
     complete: bool = False
+    structures: tuple[str, ...] = ()
+
+    def find_small_sites(self) -> list[str]:
+        """Return the sites that may have too few training cases for a twin of their own."""
+        sizes = Counter(case.site for case in self.cases if case.split in ("", "train"))
+        sites = {case.site for case in self.cases} - {""}
+        return sorted(site for site in sites if sizes[site] < MIN_SITE_CASES)
+
+    def select_sites(self, sites: Sequence[str]) -> CaseList:
+        """Return the cases of some sites; all if none is given.
+
+        Raises:
+            DataError: E303 for a site that no case has
+        """
+        known = sorted({case.site for case in self.cases} - {""})
+        for site in sites:
+            if site not in known:
+                problem, fix = f"no case is from the site {site}", suggest_name(site, known)
+                raise DataError(codes.SCANNER_MISMATCH, problem, where="data.sites", fix=fix)
+        chosen = replace(self, cases=tuple(c for c in self.cases if c.site in (sites or [c.site])))
+        notes = []
+        if others := len(self.cases) - len(chosen.cases):
+            problem = "left out: their site is not in data.sites"
+            notes.append(Finding(codes.SCANNER_MISMATCH, problem, others, len(self.cases), "cases"))
+        if self.structures and (small := chosen.find_small_sites()):
+            problem = (
+                f"sites with fewer than {MIN_SITE_CASES} training cases: {', '.join(small)};"
+                " for a split by site, name the others in data.sites"
+            )
+            notes.append(Finding(codes.TOO_FEW_PATIENTS, problem))
+        return replace(chosen, findings=(*self.findings, *notes))
 
 
-def list_cases(path: str, table: str | None) -> CaseList:
+def list_cases(path: str, table: str | None, site_by: SiteKind = "institute") -> CaseList:
     """List the cases of a data set without opening volumes.
 
     Args:
         path: folder of the files, or a table
         table: CSV table whose files are relative to `path`, None for none
+        site_by: what the site of a case of TotalSegmentator is
 
     Raises:
         DataError: E301, E307, E308, E330, E334
@@ -87,6 +129,8 @@ def list_cases(path: str, table: str | None) -> CaseList:
         return _read_cases_table(path, root.parent)
     if (root / NNUNET_FILE).is_file():
         return _list_nnunet_cases(path, root)
+    if is_totalsegmentator(root):
+        return _list_totalsegmentator_cases(root, site_by)
     files = list_files(path)
     folders = sorted(
         {f.relative_to(root).parts[0] for f in files if f.parent != root or find_archive(f)},
@@ -222,3 +266,75 @@ def _read_nnunet_labels(file: Path, where: str) -> dict[str, int]:
     raise problem or DataError(
         codes.INVALID_MANIFEST, fault, where=where, fix="give one number per structure"
     )
+
+
+def is_totalsegmentator(root: Path) -> bool:
+    """Return whether a folder has meta.csv with a column image_id, and cases with masks.
+
+    Raises:
+        DataError: E307 or E334 if meta.csv cannot be read
+    """
+    meta = root / META_FILE
+    has_layout = meta.is_file() and any(root.glob(f"*/{MASK_FOLDER}"))
+    return has_layout and "image_id" in read_table(str(meta)).columns
+
+
+def _list_totalsegmentator_cases(root: Path, site_by: SiteKind) -> CaseList:
+    """List the lines of meta.csv whose volume is in the folder (the layout on Zenodo).
+
+    Source: Wasserthal et al., Radiology: Artificial Intelligence 5(5), 2023.
+
+    Raises:
+        DataError: E301 without any such line; E334 for a fault in the table
+    """
+    table = read_table(str(root / META_FILE))
+    if site_by == "scanner" and not {*_SITE_COLUMNS[site_by]} <= {*table.columns}:
+        problem = "has no columns manufacturer and scanner_model"
+        fix = "use version 2 of the data set or a later one, or set site_by: institute"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=table.name, fix=fix)
+    folders = {file.parent.name for file in root.glob(f"*/{IMAGE_FILE}")}
+    cases: dict[str, Case] = {}
+    for number, cells in table.lines:
+        name, where = cells["image_id"], f"{table.name}:{number}"
+        if name in cases:
+            problem, fix = f"this image_id is already in {cases[name].where}", "keep one line"
+            raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+        if name in folders:
+            site, split = _name_site(cells, site_by), parse_split(cells.get("split", ""), where)
+            image, masks = root / name / IMAGE_FILE, root / name / MASK_FOLDER
+            cases[name] = Case(where, image, masks, name, site, split)
+    if not cases:
+        problem = f"no image_id names a folder with {IMAGE_FILE}"
+        fix = "unpack the CT data set of TotalSegmentator beside this table"
+        raise DataError(codes.DATA_NOT_FOUND, problem, where=table.name, fix=fix)
+    masks_by_case = [_list_masks(case) for case in cases.values()]
+    structures = set[str]().union(*masks_by_case)
+    return CaseList(
+        tuple(cases.values()),
+        findings=(*table.findings, *_explain_gaps(table, cases, len(folders))),
+        # An absent structure has a mask without voxels; a missing file says nothing.
+        complete=all(own == structures for own in masks_by_case),
+        structures=tuple(sorted(structures)),
+    )
+
+
+def _name_site(cells: Mapping[str, str], site_by: SiteKind) -> str:
+    parts = [cells.get(column) or UNKNOWN_SITE for column in _SITE_COLUMNS[site_by]]
+    return " ".join(dict.fromkeys(parts))[:TEXT_CAP]
+
+
+def _list_masks(case: Case) -> set[str]:
+    files = list_files(case.mask, case.where) if case.mask.is_dir() else []
+    return {get_stem(file) for file in files if get_stem(file) != file.name}
+
+
+def _explain_gaps(table: Table, cases: Mapping[str, Case], folders: int) -> list[Finding]:
+    """Return notes on lines without a volume, volumes without a line, and unknown sites."""
+    lines, used, code = len(table.lines), len(cases), codes.INVALID_MANIFEST
+    unknown = sum(case.site == UNKNOWN_SITE for case in cases.values())
+    findings = [
+        Finding(code, f"of {META_FILE} have no {IMAGE_FILE}", lines - used, lines, "lines"),
+        Finding(code, f"left out: not in {META_FILE}", folders - used, folders, "folders"),
+        Finding(code, f"have no site, and get the site {UNKNOWN_SITE}", unknown, used, "cases"),
+    ]
+    return [finding for finding in findings if finding.count]

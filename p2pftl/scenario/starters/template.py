@@ -29,6 +29,7 @@ _COMMENTS = {
     "manifest": "a CSV table; its files are relative to path",
     "structures": "name: pattern of its name or number in the masks; found in a few cases",
     "complete": "where a mask lacks one of these, it is absent, not unknown",
+    "sites": "the institutes with enough cases for a twin; the others are left out",
     "window": "centre and width of the grey values; guessed from your files",
     "size": "width and height of the box around the patient, voxels",
     "spacing": "volumes are resampled to this voxel size, mm",
