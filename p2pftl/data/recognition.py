@@ -42,7 +42,7 @@ from p2pftl.data.volumes.nifti import (
     require_volume_readers,
 )
 from p2pftl.data.volumes.scales import SHIFTED, find_scale
-from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, identify_files
+from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, VolumeFinder
 from p2pftl.errors import DataError
 from p2pftl.terminal_text import format_count
 
@@ -384,7 +384,7 @@ def _has_masks_by_patient(base: Path) -> bool:
     with suppress(DataError):
         cases = list_cases(str(base), None).cases
         for case in cases[:2]:
-            kinds = identify_files(case.image, case.where)
+            kinds = VolumeFinder().identify_files(case.image, case.where)
             series = {kind.series for kind in kinds.values() if kind.name == "CT"}
             volumes = [p for p, k in kinds.items() if k.name == NIFTI and _is_volume_name(p)]
             if not (len(volumes) == 1 or series) or not _select_masks(case):
@@ -401,7 +401,7 @@ def _select_masks(case: Case) -> dict[Path, str]:
     """Return file -> "NIfTI", "RTSTRUCT" or "SEG" for the masks of a case."""
     return {
         file: kind.name
-        for file, kind in identify_files(case.mask, case.where).items()
+        for file, kind in VolumeFinder().identify_files(case.mask, case.where).items()
         if kind.name in (NIFTI, "RTSTRUCT", "SEG")
         and not (kind.name == NIFTI and case.mask == case.image and _is_volume_name(file))
     }

@@ -27,12 +27,12 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.domains import convert_to_grey
 from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
-from p2pftl.data.sources.labelled_volumes import LabelledVolumes
+from p2pftl.data.sources.labelled_volumes import BoxDecoder
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.data.volumes.grid import choose_grid, find_box, resample_image, restore_labels
 from p2pftl.data.volumes.mask_writer import write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
-from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder, identify_files
+from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, inspect_volume, read_volume
 from p2pftl.errors import DataError, UsageError
 from p2pftl.inference.trained_model import TrainedModel
@@ -236,10 +236,9 @@ def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
 def _read_volumes(path: Path, images: Any, notes: list[str]) -> _Batches:
     """Yield the file of each volume, and the box of voxels that the network sees."""
     slices, size, window = images["slices"], images["size"], tuple(images["window"])
-    source = LabelledVolumes("", spacing=tuple(images["spacing"]), window=window)
+    decoder = BoxDecoder((slices, size, size), tuple(images["spacing"]), window)
     for volume in _find_volumes(path, window, notes):
-        box = np.empty((1, slices, size, size), np.int16)
-        source.read_into(box[0], volume)
+        box = decoder.decode(volume).arrays["hu"][None]
         origin = _Origin({"file": _name_volume(volume)})
         yield [origin], Cohort(box, np.zeros(1, np.int64), "HU", window)
 
@@ -247,7 +246,8 @@ def _read_volumes(path: Path, images: Any, notes: list[str]) -> _Batches:
 def _find_volumes(path: Path, window: Window, notes: list[str]) -> list[VolumeFiles]:
     """Return the DICOM series, and the NIfTI files, in a folder or file."""
     require_volume_readers()
-    finder, kinds = VolumeFinder("skip"), identify_files(path, str(path))
+    finder = VolumeFinder("skip")
+    kinds = finder.identify_files(path, str(path))
     found = finder.find_volumes(kinds, path, str(path))
     niftis = [file for file, kind in kinds.items() if kind.name == NIFTI]
     if not found:  # nothing is called like a volume that lies beside its masks

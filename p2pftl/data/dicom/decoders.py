@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pftl import codes
 from p2pftl.data.archives import open_file
@@ -85,10 +86,15 @@ class SliceDecoder(FileDecoder[list[SliceFacts | Fault]]):
                         raise
                     facts.append(Fault.from_error(error))  # the other frames may be sound
                     continue
-                # a plain slice is a copy only of one with the same UID
-                name = f"{header.instance or item.path} {header.frame} {header.patient}"
-                salt = b"" if is_distinctive(hu) else os.fsencode(name)
                 side_mm = max(header.extent) if header.spacing else 0.0
-                facts.append(SliceFacts(hash_pixels(hu) + salt, tuple(reasons), side_mm))
+                facts.append(
+                    SliceFacts(fingerprint_slice(hu, header, item), tuple(reasons), side_mm)
+                )
                 image[:] = np.rint(fit_into_square(hu, header.extent, self.size, PADDING_HU))
         return Decoded(facts, {"hu": images})
+
+
+def fingerprint_slice(hu: npt.NDArray[np.float32], header: SliceHeader, file: ListedFile) -> bytes:
+    """Return what a slice shares with its copies only; a plain one, only if the UID is the same."""
+    name = f"{header.instance or file.path} {header.frame} {header.patient}"
+    return hash_pixels(hu) + (b"" if is_distinctive(hu) else os.fsencode(name))

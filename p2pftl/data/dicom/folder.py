@@ -9,22 +9,19 @@ import os
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, lru_cache
+from functools import cache
 from pathlib import Path
 
 from p2pftl import codes
-from p2pftl.data.archives import explain_other_file, list_unfolded_files, open_file
+from p2pftl.data.archives import explain_other_file, list_unfolded_files
 from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
 from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder
 from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
-from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.series_choice import SeriesChoice
-from p2pftl.data.dicom.slice_file import PREAMBLE_BYTES, begins_like_dicom, open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import name_file_by_rank
 from p2pftl.data.findings import Fault, Reason, explain_omission, make_not_a_slice_error
 from p2pftl.data.manifest import Manifest, ManifestRow
-from p2pftl.data.patients import hash_pixels, is_distinctive
 from p2pftl.errors import DataError
 
 SUFFIXES = frozenset({".dcm", ".dicom", ".ima"})
@@ -133,8 +130,7 @@ class FolderReader:
             DataError: E3xx
         """
         slices: list[ListedSlice] = []
-        results = self.cache.index(HeaderDecoder(), files)
-        for file, headers in zip(files, results, strict=True):
+        for file, headers in zip(files, self._index_headers(files), strict=True):
             try:
                 if isinstance(headers, DataError):
                     raise headers
@@ -205,6 +201,9 @@ class FolderReader:
                 sound.append(replace(entry, fingerprint=facts.fingerprint, reasons=reasons))
         return sound
 
+    def _index_headers(self, files: Sequence[ListedFile]) -> list[list[SliceHeader] | DataError]:
+        return self.cache.index(HeaderDecoder(), files)
+
     def _name_kernel(self, header: SliceHeader) -> SliceHeader:
         added = find_added_kernel(header.kernel_text, self.kernels)
         return replace(header, kernel=added[0], kernel_group=added[1]) if added else header
@@ -219,17 +218,6 @@ class FolderReader:
                 where=where,
                 fix="if you know that the values are HU, set assume_hu: true; else broken: skip",
             )
-
-
-def claims_to_be_dicom(path: Path) -> bool:
-    """Return whether suffix or first bytes say DICOM; what cannot be read is left to the reader."""
-    if path.suffix.lower() in SUFFIXES:
-        return True
-    try:
-        with open_file(path, "", 2**31) as file:
-            return begins_like_dicom(file.read(PREAMBLE_BYTES))
-    except DataError as error:
-        return error.code != codes.INVALID_IMAGE_SIZE
 
 
 def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:
@@ -251,26 +239,3 @@ def _explain_header(header: SliceHeader) -> tuple[Reason, ...]:
 
 def _name_file(root: str, path: Path, row: ManifestRow | None, number: int, of: int) -> str:
     return row.where if row and row.file == path else name_file_by_rank(root, number, of)
-
-
-@lru_cache(maxsize=2**18)
-def inspect_pixels(
-    path: Path, where: str, stamp: tuple[int, ...]
-) -> list[tuple[bytes, tuple[Reason, ...]] | DataError]:
-    """Return fingerprint and reasons, or the error, of each slice in a file. No pixel is kept.
-
-    The result is cached because a comparison plans many runs on the same files.
-    """
-    results: list[tuple[bytes, tuple[Reason, ...]] | DataError] = []
-    with open_slices(path, where) as (headers, data):
-        for header in headers:
-            try:
-                hu, reasons = read_hounsfield(header, data, where)
-            except DataError as error:
-                results.append(error.with_traceback(None))
-                continue
-            # a plain slice is a copy only of one with the same UID
-            name = f"{header.instance or path} {header.frame} {header.patient}"
-            salt = b"" if is_distinctive(hu) else os.fsencode(name)
-            results.append((hash_pixels(hu) + salt, tuple(reasons)))
-    return results

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal, cast
 
 import numpy as np
 from annotated_types import Interval
 
 from p2pftl import codes
+from p2pftl.data.cache.decode_cache import Decoded, Decoder
 from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Window, stack_targets
 from p2pftl.data.dicom.series_choice import SeriesChoice
@@ -21,11 +21,12 @@ from p2pftl.data.manifest import ManifestRow, find_amounts, read_manifest
 from p2pftl.data.patients import hash_samples, name_by_path, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.volumes import Spacing
-from p2pftl.data.volumes.geometry import Array
-from p2pftl.data.volumes.grid import allocate, choose_grid, copy_centred, find_box, resample_image
+from p2pftl.data.volumes.dicom_series import make_changed_error
+from p2pftl.data.volumes.geometry import Geometry
+from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_box, resample_image
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder, identify_volumes
-from p2pftl.data.volumes.volume_reader import VolumeFiles, inspect_volume, read_volume
+from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles, read_volume
 from p2pftl.errors import DataError
 
 AIR_HU = -500.0  # what is darker does not count for where the patient lies
@@ -46,6 +47,50 @@ class _ListedVolume:
     row: ManifestRow
     index: int
     files: VolumeFiles
+
+
+@dataclass(frozen=True)
+class _VolumeSample(Sample):
+    """A sample that brings its files along, so that no twin lists them again.
+
+    Attributes:
+        checksum: `VolumeFacts.checksum` at the time of the listing
+    """
+
+    files: VolumeFiles = field(kw_only=True, repr=False, compare=False)
+    checksum: bytes = field(kw_only=True, repr=False, compare=False)
+
+
+@dataclass(frozen=True)
+class BoxDecoder(Decoder[VolumeFiles, VolumeFacts]):
+    """Decode a volume to the array "hu": the box around the middle of the patient, int16 HU.
+
+    Attributes:
+        shape: slices, rows and columns of the box
+        spacing: distance of its voxels in mm
+        window: (centre, width) in HU; the box is filled up with what it shows black
+    """
+
+    shape: tuple[int, int, int]
+    spacing: tuple[float, float, float]
+    window: Window
+    task: ClassVar[str] = "volumes"
+    types: ClassVar[tuple[type, ...]] = (VolumeFacts, Geometry)
+
+    def list_files(self, item: VolumeFiles) -> Sequence[Path]:
+        return item.paths
+
+    def describe_item(self, item: VolumeFiles) -> str:
+        return repr([entry.header.frame for entry in item.slices])
+
+    def decode(self, item: VolumeFiles) -> Decoded[VolumeFacts]:
+        hu, facts = read_volume(item)
+        black = self.window[0] - self.window[1] / 2
+        body = find_box(hu, np.broadcast_to(0, hu.shape), max(black, AIR_HU))
+        grid = choose_grid(facts.geometry, body, self.spacing)
+        box = np.full(self.shape, np.clip(np.floor(black), -1000, 2**15 - 1), np.int16)
+        copy_centred(resample_image(hu, facts.geometry, grid), box)
+        return Decoded(facts, {"hu": box})
 
 
 @dataclass(frozen=True)
@@ -89,26 +134,28 @@ class LabelledVolumes(SiteSource):
         return self.slices
 
     def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
-        """List the volumes from the table and the DICOM headers.
+        """List the volumes of the table, and decode those that the cache lacks.
 
         Raises:
             DataError: E3xx
         """
         require_volume_readers()
         manifest = read_manifest(self.manifest, self.path, self.targets, at_site=self.at_site)
-        finder = self._make_finder()
+        cache, choice = self.open_cache(), self.series or SeriesChoice()
+        finder = VolumeFinder(self.broken, self.assume_hu, self.kernels, cache, choice=choice)
         finder.findings += manifest.findings
+        finder.index_files((row.file, row.where) for row in manifest.rows)
         volumes = [
             _ListedVolume(row, index, files)
             for row in manifest.rows
             for index, files in enumerate(_find_row_volumes(row, finder))
         ]
+        _check_listed_once(volumes)
         files = [volume.files for volume in volumes]
-        used = finder.check_volumes(files, list(map(inspect_volume, files)), self.window)
-        volumes = [volumes[k] for k in used]
+        used = finder.check_volumes(files, cache.index(self._make_decoder(), files), self.window)
+        volumes, checksums = [volumes[k] for k in used], [own.checksum for own in used.values()]
         if not volumes:
             raise make_empty_error("volume", finder.omissions, self.manifest)
-        _check_listed_once(volumes)
         rows, files = [v.row for v in volumes], [v.files for v in volumes]
         if unused := len(manifest.rows) - len(set(rows)):
             problem = "of the table have no volume that is used"
@@ -131,13 +178,23 @@ class LabelledVolumes(SiteSource):
         names = [row.patient or name_by_path(row.file, self.path or self.manifest) for row in rows]
         identities = identify_volumes(files, hashes, names, are_named)
         samples = tuple(
-            Sample(
-                str(r.file), v.index, label, key, r.scanner or v.files.scanner, r.split, r.targets
+            _VolumeSample(
+                str(r.file),
+                v.index,
+                label,
+                key,
+                r.scanner or v.files.scanner,
+                r.split,
+                r.targets,
+                files=v.files,
+                checksum=checksum,
             )
-            for v, r, label, key in zip(volumes, rows, labels, pseudonymize_keys(keys), strict=True)
+            for v, r, label, key, checksum in zip(
+                volumes, rows, labels, pseudonymize_keys(keys), checksums, strict=True
+            )
         )
         amounts = find_amounts(self.targets, rows)
-        checksum = hash_samples(samples, (facts.checksum for facts in used.values()))
+        checksum = hash_samples(samples, checksums)
         notes = finder.list_notes()
         return Catalogue(
             samples,
@@ -151,33 +208,25 @@ class LabelledVolumes(SiteSource):
         )
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
-        """Read the volumes as [N, slices, size, size] int16 HU, memory-mapped if they are large.
+        """Return samples of `list_samples` as [N, slices, size, size] int16 HU, maybe mapped.
 
         Raises:
-            DataError: E3xx
+            DataError: E3xx; E341 if files have changed since they were listed
         """
-        manifest = read_manifest(self.manifest, self.path, self.targets, at_site=True)
-        rows = {str(row.file): row for row in manifest.rows}
-        find_volumes = cache(lambda file: _find_row_volumes(rows[file], self._make_finder()))
-        voxels = allocate((len(samples), self.slices, self.size, self.size), np.int16)
-        for box, sample in zip(voxels, samples, strict=True):
-            self.read_into(box, find_volumes(sample.file)[sample.index])
+        cache, decoder = self.open_cache(), self._make_decoder()
+        listed = cast("Sequence[_VolumeSample]", samples)
+        voxels = cache.allocate((len(samples), *decoder.shape), np.int16)
+        entries = cache.load(decoder, [sample.files for sample in listed])
+        for box, sample, decoded in zip(voxels, listed, entries, strict=True):
+            if decoded.facts.checksum != sample.checksum:
+                raise make_changed_error(sample.files.where)
+            box[:] = decoded.arrays["hu"]
         labels = np.array([sample.label for sample in samples], np.int64)
         targets = stack_targets(samples)
         return Cohort(voxels, labels, "HU", self.window, self.spacing[-1], targets, self.targets)
 
-    def _make_finder(self) -> VolumeFinder:
-        choice = self.series or SeriesChoice()
-        return VolumeFinder(self.broken, self.assume_hu, self.kernels, choice=choice)
-
-    def read_into(self, box: Array, files: VolumeFiles) -> None:
-        """Fill `box` [slices, size, size] with the middle of a patient, at `spacing`."""
-        hu, facts = read_volume(files)
-        black = self.window[0] - self.window[1] / 2
-        body = find_box(hu, np.broadcast_to(0, hu.shape), max(black, AIR_HU))
-        grid = choose_grid(facts.geometry, body, self.spacing)
-        box[:] = np.clip(np.floor(black), -1000, 2**15 - 1)
-        copy_centred(resample_image(hu, facts.geometry, grid), box)
+    def _make_decoder(self) -> BoxDecoder:
+        return BoxDecoder((self.slices, self.size, self.size), self.spacing, self.window)
 
 
 def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFiles]:

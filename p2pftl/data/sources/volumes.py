@@ -185,7 +185,9 @@ class Volumes(SiteSource):
 
     def _make_finder(self) -> VolumeFinder:
         choice = self.series or SeriesChoice()
-        return VolumeFinder(self.broken, self.assume_hu, self.kernels, choice=choice)
+        return VolumeFinder(
+            self.broken, self.assume_hu, self.kernels, self.open_cache(), choice=choice
+        )
 
     def _compile_patterns(self, listing: CaseList) -> dict[str, re.Pattern[str]]:
         """Return structure -> pattern of its names.

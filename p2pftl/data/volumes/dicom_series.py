@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
@@ -15,6 +15,8 @@ from pydicom import dcmread
 from pydicom.dataset import Dataset
 
 from p2pftl import codes
+from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
+from p2pftl.data.dicom.decoders import fingerprint_slice
 from p2pftl.data.dicom.folder import ListedSlice
 from p2pftl.data.dicom.pixels import PADDING_HU, read_hounsfield
 from p2pftl.data.dicom.slice_file import (
@@ -26,9 +28,9 @@ from p2pftl.data.dicom.slice_file import (
 )
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, Reason
-from p2pftl.data.patients import hash_pixels, is_distinctive
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import allocate
+from p2pftl.errors import DataError
 
 MIN_GAP_MM = 0.01
 # as multiples of the usual distance: one slice may be missing, with a note, but not two in a row
@@ -62,6 +64,16 @@ class FileKind:
     references: frozenset[str] = field(default=frozenset(), repr=False)
 
 
+@dataclass(frozen=True)
+class KindDecoder(FileDecoder[FileKind]):
+    """Tell what a DICOM file is that holds no usable CT slice."""
+
+    types: ClassVar[tuple[type, ...]] = (FileKind,)
+
+    def decode(self, item: ListedFile) -> Decoded[FileKind]:
+        return Decoded(identify_dicom_file(item.path))
+
+
 def identify_dicom_file(path: Path) -> FileKind:
     """Return what a DICOM file is, without reading its pixels."""
     with suppress(Exception), open_dicom_file(path, "", MULTI_FRAME_FILE_CAP) as file:
@@ -82,15 +94,16 @@ def read_series(slices: Sequence[ListedSlice]) -> tuple[Array, Geometry, list[by
         each slice that is not blank; and what was changed in the pixels of slices, or is in doubt.
 
     Raises:
-        DataError: E312, E323
+        DataError: E310..E323; E341 if a header is no longer as it was listed
     """
     headers = [entry.header for entry in slices]
     geometry = _compute_geometry(headers)
     hu, fingerprints = allocate(geometry.shape, np.int16), []
     reasons = [_AFTER_GAP] * int((_measure_gaps(headers) > WIDE_GAP).sum())
     for file, numbers in groupby(range(len(slices)), key=lambda k: slices[k].file):
-        with open_slices(file.path, file.where) as (_, data):
+        with open_slices(file.path, file.where) as (present, data):
             for k in numbers:
+                _check_unchanged(headers[k], present, file.where)
                 try:
                     image, changes = read_hounsfield(headers[k], data, file.where)
                 except NotASliceError:
@@ -99,11 +112,22 @@ def read_series(slices: Sequence[ListedSlice]) -> tuple[Array, Geometry, list[by
                     continue
                 hu[k] = np.rint(image)
                 reasons += changes
-                # a plain slice is a copy only of one with the same UID
-                name = f"{headers[k].instance or file.path} {headers[k].frame} {headers[k].patient}"
-                salt = b"" if is_distinctive(image) else os.fsencode(name)
-                fingerprints.append(hash_pixels(image) + salt)
+                fingerprints.append(fingerprint_slice(image, headers[k], file))
     return hu, geometry, fingerprints, reasons
+
+
+def _check_unchanged(listed: SliceHeader, present: Sequence[SliceHeader], where: str) -> None:
+    """Raise E341 unless a file still has a header, but for the name given to its kernel."""
+    for header in present[listed.frame : listed.frame + 1]:
+        if replace(header, kernel=listed.kernel, kernel_group=listed.kernel_group) == listed:
+            return
+    raise make_changed_error(where)
+
+
+def make_changed_error(where: str) -> DataError:
+    """Return the error for a volume that is not as it was listed."""
+    problem = "its files have changed since the start of the run"
+    return DataError(codes.INVALID_VOLUME, problem, where=where, fix="run again")
 
 
 def _compute_geometry(slices: Sequence[SliceHeader]) -> Geometry:

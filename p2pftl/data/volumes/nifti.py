@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import gzip
 import math
-import os
 import re
-import zlib
 from contextlib import suppress
 from itertools import product
 from pathlib import Path
@@ -47,17 +44,8 @@ def require_volume_readers() -> None:
 
 
 def is_nifti(path: Path) -> bool:
-    """Return whether a file has the header of a single NIfTI file, compressed or not."""
-    if not os.path.isfile(path):  # opening a pipe would block
-        return False
-    with suppress(OSError, EOFError, zlib.error):
-        with path.open("rb") as file:
-            start = file.read(352)
-        if start[:2] == b"\x1f\x8b":
-            with gzip.open(path) as file:
-                start = file.read(352)
-        return start[344:347] == b"n+1" or start[4:7] == b"n+2"
-    return False
+    """Return whether a file has the suffix of NIfTI; one that is damaged must not be overlooked."""
+    return bool(_SUFFIX.search(path.name))
 
 
 def get_stem(path: Path) -> str:

@@ -15,18 +15,18 @@ from p2pftl.data.cohort import Identity, Window
 from p2pftl.data.dicom.folder import (
     FolderReader,
     ListedSlice,
-    claims_to_be_dicom,
     group_by_series,
 )
 from p2pftl.data.dicom.patient_ids import drop_institution, identify_patients
 from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import check_regular_file, list_files
 from p2pftl.data.findings import Finding, Reason, count_reasons, explain_omission
 from p2pftl.data.patients import make_identity, merge_keys
 from p2pftl.data.volumes.dicom_series import (
     FileKind,
+    KindDecoder,
     find_series_fault,
-    identify_dicom_file,
 )
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
 from p2pftl.data.volumes.scales import expect_scale, judge_scale
@@ -60,9 +60,12 @@ class VolumeFinder(FolderReader):
     changes: list[Reason] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
     _kinds: dict[Path, dict[Path, FileKind]] = field(default_factory=dict, init=False, repr=False)
+    _headers: dict[Path, list[SliceHeader] | DataError] = field(
+        default_factory=dict, init=False, repr=False
+    )
 
     def index_files(self, places: Iterable[tuple[Path, str]]) -> None:
-        """Identify the files of many cases at once.
+        """Identify the files of all cases at once, so that all cores read what the cache lacks.
 
         Args:
             places: the arguments that `identify_files` will get
@@ -70,9 +73,16 @@ class VolumeFinder(FolderReader):
         Raises:
             DataError: E301, E307, E308
         """
-        for path, where in places:
-            if path not in self._kinds:
-                self._kinds[path] = identify_files(path, where)
+        listed = {
+            path: [ListedFile(file, where) for file in _list_place(path, where)]
+            for path, where in dict(places).items()
+            if path not in self._kinds
+        }
+        if not listed:
+            return
+        kinds = self._identify([*{f.path: f for files in listed.values() for f in files}.values()])
+        for path, files in listed.items():
+            self._kinds[path] = {file.path: kinds.get(file.path, FileKind()) for file in files}
 
     def identify_files(self, path: Path, where: str) -> dict[Path, FileKind]:
         """Return the kind of a file, or of all files in a folder or zip file.
@@ -104,12 +114,12 @@ class VolumeFinder(FolderReader):
         self.totals["files"] += len(kinds)
         unclear = []  # such as a slice that is cut short: `read_headers` tells what is wrong
         for path, kind in kinds.items():
-            if find_archive(path) and path.name.lower().endswith((".nii", ".nii.gz")):
+            if is_nifti(path) and find_archive(path):
                 error = DataError(
                     codes.UNREADABLE_IMAGE, "is NIfTI in a zip file", where=where, fix="unpack it"
                 )
                 self.file_omissions.append(explain_omission(error, self.broken))
-            elif not kind.name and claims_to_be_dicom(path):
+            elif not kind.name and path in self._headers:
                 unclear.append(path)
             elif kind.name not in ("CT", *MASK_KINDS):
                 self.file_omissions += explain_other_file(path, _OTHER_FILE)
@@ -200,6 +210,26 @@ class VolumeFinder(FolderReader):
         )
         return tuple(map(str, findings))
 
+    def _identify(self, files: Sequence[ListedFile]) -> dict[Path, FileKind]:
+        """Return the kind of the files that are NIfTI or DICOM, and keep the DICOM headers."""
+        paths = [file.path for file in files]
+        kinds = {p: FileKind(NIFTI) for p in paths if is_nifti(p) and not find_archive(p)}
+        others = self.find_other_formats([path for path in paths if not is_nifti(path)])
+        dicom = [file for file in files if not is_nifti(file.path) and file.path not in others]
+        no_slices = []
+        for file, headers in zip(dicom, super()._index_headers(dicom), strict=True):
+            self._headers[file.path] = headers
+            if isinstance(headers, DataError):
+                no_slices.append(file)
+            else:
+                kinds[file.path] = FileKind("CT", headers[0].series)
+        for file, kind in zip(no_slices, self.cache.index(KindDecoder(), no_slices), strict=True):
+            kinds[file.path] = FileKind() if isinstance(kind, DataError) else kind
+        return kinds
+
+    def _index_headers(self, files: Sequence[ListedFile]) -> list[list[SliceHeader] | DataError]:
+        return [self._headers[file.path] for file in files]
+
     def _sort_series(
         self, slices: Sequence[ListedSlice], where: str
     ) -> list[tuple[ListedSlice, ...]]:
@@ -252,15 +282,8 @@ def _find_dicom_patients(
     return [links.get(k, "") for k in range(len(volumes))], guesses
 
 
-def identify_files(path: Path, where: str) -> dict[Path, FileKind]:
-    """Return the kind of a file, or of all files in a folder or zip file.
-
-    Raises:
-        DataError: E301, E307, E308
-    """
+def _list_place(path: Path, where: str) -> list[Path]:
+    """Return a file, or all files in a folder or zip file."""
     if not path.is_dir() and not find_archive(path):
         check_regular_file(path, where)
-    return {
-        file: FileKind(NIFTI) if is_nifti(file) else identify_dicom_file(file)
-        for file in unfold_archives(list_files(path, where) if path.is_dir() else [path])
-    }
+    return unfold_archives(list_files(path, where) if path.is_dir() else [path])

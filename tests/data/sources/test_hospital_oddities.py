@@ -20,7 +20,6 @@ from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.data.volumes.nifti import is_nifti
 from p2pftl.errors import UsageError
 from p2pftl.events import RunPlanned
 from p2pftl.runner.checkpoints import check_same_data
@@ -238,10 +237,12 @@ def test_nifti_files_that_are_not_read_are_counted_or_refused(tmp_path: Path) ->
     assert "unpack" in catch_dicom_error(lambda: source.list_samples({}, 0), "E330").fix
 
 
-def test_a_pipe_or_a_damaged_gzip_file_is_no_nifti(tmp_path: Path) -> None:
-    os.mkfifo(tmp_path / "pipe")
+@pytest.mark.parametrize(("name", "code"), [("pipe.nii", "E308"), ("ct.nii.gz", "E330")])
+def test_a_pipe_or_a_damaged_gzip_file_is_refused(tmp_path: Path, name: str, code: str) -> None:
+    os.mkfifo(tmp_path / "pipe.nii")
     (tmp_path / "ct.nii.gz").write_bytes(b"\x1f\x8b\x08" + bytes(7) + b"\xff" * 400)
-    assert not any(map(is_nifti, tmp_path.iterdir()))
+    source = LabelledVolumes(write_table(tmp_path, f"file,label\n{name},a"))
+    catch_dicom_error(lambda: source.list_samples({}, 0), code)
 
 
 # --- boxes

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from pydicom import dcmread
 
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
-from p2pftl.data.volumes import grid
 from p2pftl.errors import DataError, ScenarioError
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.data.ct_volume import SECRET, write_nifti, write_series
-from tests.data.sources.test_volumes import HU, SPACING
+from tests.data.ct_volume import SECRET, write_nifti, write_rtstruct, write_series
+from tests.data.sources.test_volumes import HU, MASK, SPACING
 from tests.runs import here, write_scenario
 
 
@@ -23,10 +24,7 @@ def make_source(folder: Path, table: str, **keys: Any) -> LabelledVolumes:
     return LabelledVolumes(str(folder / "labels.csv"), spacing=SPACING, **keys)
 
 
-def test_every_format_and_orientation_gives_the_same_box(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(grid, "MEMORY_CAP", 100)
+def test_every_format_and_orientation_gives_the_same_box(tmp_path: Path) -> None:
     write_series(tmp_path / "a", HU)
     write_nifti(tmp_path / "b.nii.gz", HU, "PIR")
     depth, height, width = HU.shape
@@ -36,7 +34,6 @@ def test_every_format_and_orientation_gives_the_same_box(
     top, left = (32 - height) // 2, (32 - width) // 2
     expected[:, top : top + height, left : left + width] = HU[1:-1]
     np.testing.assert_array_equal(cohort.pixels, [expected, expected])
-    assert isinstance(cohort.pixels, np.memmap)
 
 
 def test_all_volumes_of_a_folder_get_its_label_and_are_one_patient(tmp_path: Path) -> None:
@@ -52,6 +49,43 @@ def test_copies_of_a_file_are_one_patient(tmp_path: Path) -> None:
         write_nifti(tmp_path / f"{name}.nii", HU + offset)
     source = make_source(tmp_path, "file,label\na.nii,ill\nb.nii,well\nc.nii,ill")
     assert [s.patient for s in source.list_samples({}, 0).samples] == ["p0001", "p0002", "p0001"]
+
+
+def test_a_second_listing_and_reading_open_no_image_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    series = write_series(tmp_path / "a", HU)
+    write_rtstruct(tmp_path / "a" / "contours", series, MASK, ["liver"])
+    series[0].rename(series[0].with_suffix(""))
+    write_nifti(tmp_path / "b.nii.gz", HU + 1)
+    source = make_source(tmp_path, "file,label\na,ill\nb.nii.gz,well")
+    first = source.list_samples({}, 0)
+    expected = replace(source, cache_folder=None).read(first.samples).pixels
+    opened, open_path = [], Path.open
+    monkeypatch.setattr(Path, "open", lambda p, *a, **k: opened.append(p) or open_path(p, *a, **k))
+    monkeypatch.delattr("nibabel.load")
+    assert source.list_samples({}, 0) == first
+    np.testing.assert_array_equal(source.read(first.samples).pixels, expected)
+    assert {path.name for path in opened if path.is_relative_to(tmp_path)} == {"labels.csv"}
+
+
+@pytest.mark.parametrize("change", ["voxel", "position", "slice"])
+def test_any_change_of_a_volume_is_noticed(tmp_path: Path, change: str) -> None:
+    series, other = write_series(tmp_path / "a", HU), HU + 1
+    write_nifti(tmp_path / "b.nii", other)
+    source = make_source(tmp_path, "file,label\na,ill\nb.nii,well")
+    before = source.list_samples({}, 0)
+    if change == "voxel":
+        other[0, 0, 0] += 1
+        write_nifti(tmp_path / "b.nii", other)
+    else:
+        data = dcmread(series[-1])
+        data.ImagePositionPatient[2] += change == "position"
+        data.RescaleIntercept += change == "slice"
+        data.save_as(series[-1])
+    with pytest.raises(DataError, match=r"E341 .*changed"):
+        source.read(before.samples)
+    assert source.list_samples({}, 0).checksum != before.checksum
 
 
 def test_a_window_needs_a_width(scenario: dict[str, Any], tmp_path: Path) -> None:
