@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import math
 import re
 from contextlib import suppress
@@ -85,11 +86,22 @@ def read_nifti(
             problem = f"has {channels} channels or time points, and it is not clear which is the CT"
             fix = "store the CT as a 3-D file, or name the channels in nnU-Net's dataset.json"
         elif len(shape) == 3 and 0 < min(shape) <= max(shape) <= SIDE_CAP:
-            voxels = np.asanyarray(image.dataobj).reshape(*shape, -1)[..., channel or 0].T
+            voxels = _read_voxels(image, path).reshape(*shape, -1)[..., channel or 0].T
             if voxels.dtype.kind in "iuf":
                 native = voxels.astype(voxels.dtype.newbyteorder("="), copy=False)
                 return native, affine[:, [2, 1, 0, 3]], reasons
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
+
+
+def _read_voxels(image: Any, path: Path) -> Array:
+    """Return the voxels of a file. nibabel alone stops before gzip's checksum, and takes damage."""
+    if path.suffix.lower() != ".gz":
+        return np.asanyarray(image.dataobj)
+    with gzip.open(path) as file:
+        voxels = np.asanyarray(type(image).from_stream(file).dataobj)
+        while file.read(2**20):
+            pass
+    return voxels
 
 
 def _read_affine(header: Any) -> tuple[Affine, list[Reason]]:
