@@ -90,6 +90,7 @@ class Catalogue:
         group: what `Sample.patient` stands for: a patient, or for want of patients a block of
             neighbouring images or a single image
         identities: one for each sample; may be empty unless it is the catalogue of one site
+        scale: what the values of volumes in files seem to be, see `volumes.scales`; else ""
 
     Raises:
         DataError: E333 if the name of a class or scanner holds control characters
@@ -105,6 +106,7 @@ class Catalogue:
     checksum: str = ""
     group: Group = "patient"
     identities: tuple[Identity, ...] = field(default=(), repr=False, compare=False)
+    scale: str = ""
 
     def __post_init__(self) -> None:
         for name in {*self.classes, *(sample.scanner for sample in self.samples)}:

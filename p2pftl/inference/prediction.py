@@ -17,7 +17,7 @@ from p2pftl import codes
 from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files
 from p2pftl.data.boxes import Boxes
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Cohort, Sample, Window
+from p2pftl.data.cohort import Cohort, Sample
 from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import name_file_by_rank
@@ -29,11 +29,13 @@ from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
 from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, find_box, resample_image, restore_labels
 from p2pftl.data.volumes.mask_writer import write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
+from p2pftl.data.volumes.scales import HU
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
-from p2pftl.data.volumes.volume_reader import VolumeFiles, inspect_volume, read_volume
+from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
 from p2pftl.errors import DataError, UsageError
 from p2pftl.inference.trained_model import TrainedModel
 
@@ -109,7 +111,7 @@ def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Pr
                 _segment_volumes(model, path, masks, result)
                 continue
             read = _read_slices if images["unit"] == "HU" else _read_pictures
-            read = _read_volumes if images["slices"] else read
+            read = _read_boxes if images["slices"] else read
             for origins, cohort in read(path, images | {"size": size}, result.notes):
                 result.rows += _tabulate_answers(model, origins, cohort)
     return result
@@ -233,20 +235,25 @@ def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
     notes += map(str, count_reasons([*omissions, *[_FAINT] * faint], total, "files"))
 
 
-def _read_volumes(path: Path, images: Any, notes: list[str]) -> _Batches:
+def _read_boxes(path: Path, images: Any, notes: list[str]) -> _Batches:
     """Yield the file of each volume, and the box of voxels that the network sees."""
     slices, size, window = images["slices"], images["size"], tuple(images["window"])
     decoder = BoxDecoder((slices, size, size), tuple(images["spacing"]), window)
-    for volume in _find_volumes(path, window, notes):
-        box = decoder.decode(volume).arrays["hu"][None]
+    for volume, hu, geometry in _read_volumes(path, images, notes):
+        box = decoder.fit_box(hu, geometry)[None]
         origin = _Origin({"file": _name_volume(volume)})
         yield [origin], Cohort(box, np.zeros(1, np.int64), "HU", window)
 
 
-def _find_volumes(path: Path, window: Window, notes: list[str]) -> list[VolumeFiles]:
-    """Return the DICOM series, and the NIfTI files, in a folder or file."""
+def _read_volumes(
+    path: Path, images: Any, notes: list[str]
+) -> Iterator[tuple[VolumeFiles, Array, Geometry]]:
+    """Yield the DICOM series and NIfTI files in a folder or file that pass the checks.
+
+    Nothing is stored in the cache.
+    """
     require_volume_readers()
-    finder = VolumeFinder("skip")
+    finder = VolumeFinder("skip", scale=images.get("scale", HU))
     kinds = finder.identify_files(path, str(path))
     found = finder.find_volumes(kinds, path, str(path))
     niftis = [file for file, kind in kinds.items() if kind.name == NIFTI]
@@ -256,12 +263,17 @@ def _find_volumes(path: Path, window: Window, notes: list[str]) -> list[VolumeFi
         finder.file_omissions += [
             Reason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
         ] * others
-    used = finder.check_volumes(found, list(map(inspect_volume, found)), window)
-    volumes = [found[k] for k in used]
-    if not volumes:
+    for volume in found:
+        try:
+            hu, facts = read_volume(volume)
+        except DataError as error:
+            finder.check_volumes([volume], [error], images["window"])
+            continue
+        if finder.check_volumes([volume], [facts], images["window"]):
+            yield volume, hu, facts.geometry
+    if not finder.totals["volumes"]:
         raise make_empty_error("CT volume", finder.omissions, str(path))
     notes += finder.list_notes()
-    return volumes
 
 
 def _name_volume(volume: VolumeFiles) -> str:
@@ -274,9 +286,7 @@ def _segment_volumes(model: TrainedModel, path: Path, masks: Path, result: Predi
     images, names = model.card["input"], model.data.classes
     window, spacing = tuple(images["window"]), tuple(images["spacing"])
     first, reasons = len(result.rows), []
-    for volume in _find_volumes(path, window, result.notes):
-        hu, facts = read_volume(volume)
-        geometry = facts.geometry
+    for volume, hu, geometry in _read_volumes(path, images, result.notes):
         box = find_box(hu, np.broadcast_to(0, hu.shape), window[0] - window[1] / 2)
         grid = choose_grid(geometry, box, spacing)
         voxels = resample_image(hu, geometry, grid)

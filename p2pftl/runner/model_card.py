@@ -101,6 +101,7 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
         "stretch": getattr(source, "stretch", unit == "grey"),
         "deep_range": getattr(source, "deep_range", None),
         **({"dataset_range": found} if (found := getattr(source, "dataset_range", None)) else {}),
+        **({"scale": plan.catalogue.scale} if plan.catalogue.scale else {}),
         **plan.normalisation,
     }
 

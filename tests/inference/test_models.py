@@ -21,8 +21,10 @@ from typer.testing import CliRunner
 import p2pftl
 from p2pftl.cli.main import app
 from p2pftl.errors import P2pftlError
+from p2pftl.inference.prediction import predict_files
+from p2pftl.inference.trained_model import load_model
 from p2pftl.scenario.load import load_scenario
-from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti
+from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
 from tests.data.hospital import make_slice, save, write_studies
 from tests.data.sources.test_hospital_files import lay_patient
 from tests.inference.conftest import describe_pictures, list_test_files, train
@@ -99,6 +101,29 @@ def test_whole_volumes_get_the_box_of_the_training(tmp_path: Path) -> None:
     images = torch.from_numpy(source.read(source.list_samples({}, 0).samples).images())
     expected = twin.model()(images).sigmoid().detach()
     np.testing.assert_allclose(twin.predict(tmp_path / "d")[["p(a)", "p(b)"]], expected, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_volumes_are_compared_with_those_of_the_training_and_never_cached(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for k in range(8):
+        write_nifti(tmp_path / "d" / f"{k}.nii", make_volume(k)[0] + 1024)
+    (tmp_path / "t.csv").write_text(
+        "file,label" + "".join(f"\nd/{k}.nii,{k % 2}" for k in range(8))
+    )
+    box = {"slices": 8, "size": 16, "window": [474, 1500]}  # which could be for HU as well
+    data = {"use": "labelled_volumes", "manifest": tmp_path / "t.csv", **box}
+    model = load_model(train(tmp_path / "run", data).path / "models" / "ct-01.safetensors")
+    hu = make_volume()[0]
+    write_series(tmp_path / "new" / "series", hu)
+    write_nifti(tmp_path / "new" / "ct 1.nii", (hu + 1024) / 4096)
+    write_nifti(tmp_path / "new" / "ct 2.nii", hu + 1024)
+    monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "empty"))
+    answers = predict_files(model, [tmp_path / "new"], tmp_path / "masks")
+    assert [Path(row["file"]).name for row in answers.rows] == ["ct 2.nii"]
+    assert [note[:11] for note in answers.notes] == ["E320 1 of 8", "E320 6 of 6"]
+    assert not (tmp_path / "empty").exists()
 
 
 def test_masks_lie_on_the_voxels_of_their_volume_in_both_formats(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from p2pftl.data.patients import hash_samples, name_by_path, pseudonymize_keys
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.volumes import Spacing
 from p2pftl.data.volumes.dicom_series import make_changed_error
-from p2pftl.data.volumes.geometry import Geometry
+from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_box, resample_image
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder, identify_volumes
@@ -85,12 +85,16 @@ class BoxDecoder(Decoder[VolumeFiles, VolumeFacts]):
 
     def decode(self, item: VolumeFiles) -> Decoded[VolumeFacts]:
         hu, facts = read_volume(item)
+        return Decoded(facts, {"hu": self.fit_box(hu, facts.geometry)})
+
+    def fit_box(self, hu: Array, geometry: Geometry) -> Array:
+        """Return the box of a volume from `read_volume`."""
         black = self.window[0] - self.window[1] / 2
         body = find_box(hu, np.broadcast_to(0, hu.shape), max(black, AIR_HU))
-        grid = choose_grid(facts.geometry, body, self.spacing)
+        grid = choose_grid(geometry, body, self.spacing)
         box = np.full(self.shape, np.clip(np.floor(black), -1000, 2**15 - 1), np.int16)
-        copy_centred(resample_image(hu, facts.geometry, grid), box)
-        return Decoded(facts, {"hu": box})
+        copy_centred(resample_image(hu, geometry, grid), box)
+        return box
 
 
 @dataclass(frozen=True)
@@ -205,6 +209,7 @@ class LabelledVolumes(SiteSource):
             amounts=amounts,
             checksum=checksum,
             identities=identities,
+            scale=finder.scale,
         )
 
     def read(self, samples: Sequence[Sample]) -> Cohort:

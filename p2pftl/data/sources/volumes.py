@@ -24,7 +24,7 @@ from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.data.volumes.grid import choose_grid, find_box, resample_image, resample_labels
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import VolumeFinder, identify_volumes
-from p2pftl.data.volumes.volume_reader import inspect_volume
+from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles, read_volume
 from p2pftl.errors import DataError, suggest_name
 
 Spacing = Annotated[float, Interval(ge=0.1, le=50)]
@@ -99,7 +99,7 @@ class Volumes(SiteSource):
             if files := find_case_files(case, finder):
                 found.append((index, files.volume))
         volumes = [volume for _, volume in found]
-        used = finder.check_volumes(volumes, list(map(inspect_volume, volumes)), self.window)
+        used = finder.check_volumes(volumes, list(map(_inspect_volume, volumes)), self.window)
         indices, volumes = [found[k][0] for k in used], [volumes[k] for k in used]
         fingerprints = [facts.fingerprints for facts in used.values()]
         if not volumes:
@@ -130,6 +130,7 @@ class Volumes(SiteSource):
             finder.list_notes(),
             checksum=checksum,
             identities=identities,
+            scale=finder.scale,
         )
 
     def read(  # type: ignore[override]
@@ -217,6 +218,14 @@ class Volumes(SiteSource):
         if problem:
             raise DataError(codes.INVALID_LABEL, problem, where="data.structures", fix=fix)
         return patterns
+
+
+def _inspect_volume(files: VolumeFiles) -> VolumeFacts | DataError:
+    """Return the facts of `read_volume`, or its error."""
+    try:
+        return read_volume(files)[1]
+    except DataError as error:
+        return error.with_traceback(None)
 
 
 def _check_labels(

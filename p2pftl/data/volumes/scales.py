@@ -49,7 +49,7 @@ def judge_scale(
 
     Args:
         scale: that of the volume
-        expected: that of the other volumes
+        expected: that of the volumes on which the network is trained
         assume_hu: whether a volume on another scale is used, with a note
 
     Raises:
@@ -60,14 +60,14 @@ def judge_scale(
     if {scale, expected} == {HU, SHIFTED} and not assume_hu:
         raise DataError(
             codes.NOT_HOUNSFIELD,
-            f"seems to hold {found}, but other volumes {_DESCRIPTIONS[expected]}",
+            f"seems to hold {found}, but the training volumes {_DESCRIPTIONS[expected]}",
             where=where,
             fix="export all in HU; if they are, set assume_hu: true; else broken: skip",
         )
     if scale == expected and (scale == HU or (scale == SHIFTED and _is_shifted(window))):
         return []
     if scale != expected:
-        return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}, unlike the other volumes")]
+        return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}, unlike the training ones")]
     fix = "add 1024 to the centre of data.window" if scale == SHIFTED else "check data.window"
     return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}; {fix}")]
 

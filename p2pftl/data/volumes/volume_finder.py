@@ -50,15 +50,18 @@ class VolumeFinder(FolderReader):
 
     Attributes:
         choice: which DICOM series are wanted
-        totals: number of "files" and "slices" so far
+        totals: number of "files", "slices" and used "volumes" so far
         changes: what is changed in the slices that are used, or is in doubt
         findings: further notes
+        scale: that of `scales.SCALES` on which all volumes should be; "" until they have shown it
     """
 
     choice: SeriesChoice = field(default_factory=SeriesChoice)
     totals: Counter[str] = field(default_factory=Counter)
     changes: list[Reason] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
+    scale: str = ""
+    _doubts: dict[Reason, list[int]] = field(default_factory=dict, init=False, repr=False)
     _kinds: dict[Path, dict[Path, FileKind]] = field(default_factory=dict, init=False, repr=False)
     _headers: dict[Path, list[SliceHeader] | DataError] = field(
         default_factory=dict, init=False, repr=False
@@ -150,7 +153,7 @@ class VolumeFinder(FolderReader):
         """Return position -> facts of the volumes that are used, and note what reading has shown.
 
         Args:
-            volumes: all volumes of the data set
+            volumes: all volumes of the data set; any number at a time if `scale` is known
             results: the facts of each from `read_volume`, or the error that it has raised
             window: (centre, width) through which the network sees them
 
@@ -158,23 +161,24 @@ class VolumeFinder(FolderReader):
             DataError: an error in `results`; E320 for values on another scale than the others
         """
         scales = [result.scale for result in results if isinstance(result, VolumeFacts)]
-        expected = expect_scale(scales, window)
-        used, reasons = {}, []
+        self.scale = self.scale or expect_scale(scales, window)
+        used = {}
         for k, (volume, result) in enumerate(zip(volumes, results, strict=True)):
             try:
                 if isinstance(result, DataError):
                     raise result
-                doubts = judge_scale(result.scale, expected, window, self.assume_hu, volume.where)
+                doubts = judge_scale(result.scale, self.scale, window, self.assume_hu, volume.where)
             except DataError as error:
                 omission = explain_omission(error, self.broken)
                 self.slice_omissions += [omission] * len(volume.slices)
                 self.file_omissions += [omission] * (not volume.slices)
                 continue
             used[k] = result
-            reasons += (*result.reasons, *doubts)
+            self.totals["volumes"] += 1
+            for reason in (*result.reasons, *doubts):
+                self._doubts.setdefault(reason, []).append(self.totals["volumes"])
             self.changes += result.slice_reasons
             self.changes += (reason for entry in volume.slices for reason in entry.reasons)
-        self.findings += count_reasons(reasons, len(used), "volumes")
         return used
 
     def group_patients(
@@ -206,9 +210,16 @@ class VolumeFinder(FolderReader):
         findings = (
             *count_reasons(self.file_omissions, self.totals["files"], "files"),
             *count_reasons([*self.slice_omissions, *self.changes], self.totals["slices"], "slices"),
+            *(self._count_volumes(*doubt) for doubt in sorted(self._doubts.items())),
             *self.findings,
         )
         return tuple(map(str, findings))
+
+    def _count_volumes(self, reason: Reason, numbers: Sequence[int]) -> Finding:
+        """Return a note on some volumes; it tells where to look without naming a file."""
+        total = self.totals["volumes"]
+        first = f" (the first is number {numbers[0]})" * (len(numbers) < total)
+        return Finding(reason.code, reason.text + first, len(numbers), total, "volumes")
 
     def _identify(self, files: Sequence[ListedFile]) -> dict[Path, FileKind]:
         """Return the kind of the files that are NIfTI or DICOM, and keep the DICOM headers."""

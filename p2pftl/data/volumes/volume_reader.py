@@ -105,14 +105,6 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeFacts]:
     )
 
 
-def inspect_volume(files: VolumeFiles) -> VolumeFacts | DataError:
-    """Return the facts of `read_volume`, or its error."""
-    try:
-        return read_volume(files)[1]
-    except DataError as error:
-        return error.with_traceback(None)
-
-
 def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[Reason]]:
     """Round the values of a NIfTI file to int16, slice by slice.
 

@@ -28,6 +28,7 @@ class _Input(_Strict):
     slices: _Count | None
     spacing: Annotated[tuple[_Length, _Length, _Length], Strict(False)] | None
     stretch: bool
+    scale: Literal["HU", "HU + 1024", "other"] = "HU"
     mean: list[float] | None = None
     std: list[_Length] | None = None
     deep_range: Annotated[tuple[float, float], Strict(False)] | None

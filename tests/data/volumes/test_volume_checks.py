@@ -9,9 +9,76 @@ import nibabel
 import numpy as np
 import pytest
 
+from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.volumes.volume_reader import read_volume
 from p2pftl.errors import DataError
+from tests.data.ct_volume import write_nifti
 from tests.data.volumes.scans import BALL_HU, BALL_ML, find_volume, scan_nifti
+
+NOISE = np.random.default_rng(0).normal(0, 10, (4, 16, 16))
+CT = np.pad(NOISE + 40, 3, constant_values=-1000)
+CT[5, 8:12, 8:12] = 900  # bone
+NOT_HU = {
+    "0..1": (CT + 1000) / 2000,
+    "z-scores": (CT - CT.mean()) / CT.std(),
+    "a mask": (CT > 0).astype(np.uint8),
+    "0..255": ((CT + 160) * 255 / 400).clip(0, 255).astype(np.uint8),
+    "MR": np.pad(np.abs(NOISE) * 60, 3),
+    "HU + 1024": CT + 1024,
+    "HU + 1024 with padding": np.pad(CT + 1024, 1, constant_values=-2000),
+    "blank": np.full_like(CT, -1000),
+    "NaN outside": np.pad(CT, 1, constant_values=np.nan),
+    "infinite": np.where(CT > 800, np.inf, CT),
+}
+
+
+def list_volumes(folder: Path, volumes: list[np.ndarray], **keys: Any) -> Any:
+    for number, voxels in enumerate(volumes):
+        write_nifti(folder / f"{number}.nii", voxels)
+    lines = [f"{number}.nii,{number % 2}" for number in range(len(volumes))]
+    (folder / "labels.csv").write_text("\n".join(["file,label", *lines]))
+    source = LabelledVolumes(str(folder / "labels.csv"), slices=8, size=16, **keys)
+    return source.list_samples(
+        {}, 0
+    )
+
+
+@pytest.mark.parametrize(
+    "name", ["0..1", "z-scores", "a mask", "HU + 1024", "HU + 1024 with padding"]
+)
+def test_a_later_volume_that_is_not_hu_is_refused_or_left_out(tmp_path: Path, name: str) -> None:
+    volumes = [CT, CT + 1, NOT_HU[name]]
+    with pytest.raises(DataError, match=r"E320 .*labels\.csv:4"):
+        list_volumes(tmp_path, volumes)
+    catalogue = list_volumes(tmp_path, volumes, broken="skip")
+    assert (len(catalogue.samples), catalogue.notes[0][:11]) == (2, "E320 1 of 3")
+
+
+@pytest.mark.parametrize("name", ["0..255", "MR", "NaN outside", "infinite"])
+def test_a_later_volume_in_doubt_is_noted_with_its_number(tmp_path: Path, name: str) -> None:
+    (note,) = list_volumes(tmp_path, [CT, NOT_HU[name], CT + 1]).notes
+    assert note.startswith("E325 1 of 3 volumes")
+    assert "number 2" in note
+
+
+def test_a_blank_volume_is_left_out(tmp_path: Path) -> None:
+    assert list_volumes(tmp_path, [CT, CT + 1, NOT_HU["blank"]]).notes[0].startswith("E332 1 of 3")
+
+
+def test_hu_clipped_to_a_window_or_of_a_bone_need_no_note(tmp_path: Path) -> None:
+    bone = np.where(CT > 0, CT + 950, CT)
+    assert list_volumes(tmp_path, [CT, CT.clip(-100, 250), bone]).notes == ()
+
+
+def test_shifted_values_need_a_shifted_window(tmp_path: Path) -> None:
+    volumes = [CT + 1024, CT + 1025]
+    assert list_volumes(tmp_path, volumes).notes[0].startswith("E325 2 of 2 volumes")
+    catalogue = list_volumes(tmp_path, volumes, window=(1064, 400))
+    assert (catalogue.notes, catalogue.scale) == ((), "HU + 1024")
+    with pytest.raises(DataError, match=r"E320 .*labels\.csv:2"):
+        list_volumes(tmp_path, [CT, *volumes], window=(1064, 400))
+    (note,) = list_volumes(tmp_path, [CT, *volumes], window=(1064, 400), assume_hu=True).notes
+    assert note.startswith("E325 1 of 3 volumes")
 
 
 def read_image(folder: Path, image: Any) -> Any:
