@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import tempfile
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import permutations, product
 from typing import Any
 
@@ -112,17 +113,16 @@ def resample_image(hu: Array, geometry: Geometry, grid: Grid) -> Array:
     """
     image, source = allocate(grid.shape, np.int16), geometry.crop(grid.box)
     planes, target = _view_as_slices(image, grid, source)
-    hu, last = hu[grid.box], source.shape[0] - 1
-    scanned = np.ones(source.shape[1:], np.uint8)
+    hu, scanned = hu[grid.box], np.ones(source.shape[1:], np.uint8)
+
+    @lru_cache(maxsize=2)
+    def sample(j: int) -> Array:  # all planes of the grid have the same pixels
+        inside = _sample_slice(scanned, source, j, target, 0, mode="grid-constant")
+        return np.where(inside, _sample_slice(hu[j], source, j, target, 0, order=1), PADDING_HU)
+
     for k, position in enumerate(_match_slices(source, target)):
-        before, weight = int(position), position % 1
-        plane = np.zeros(target.shape[1:])
-        for j, share in ((before, 1 - weight), (min(before + 1, last), weight)):
-            if share:
-                values = _sample_slice(hu[j], source, j, target, k, order=1)
-                inside = _sample_slice(scanned, source, j, target, k, mode="grid-constant")
-                plane += share * np.where(inside, values, PADDING_HU)
-        planes[k] = np.rint(plane)
+        before, weight = sample(math.floor(position)), position % 1
+        planes[k] = np.rint(before + weight * (sample(math.ceil(position)) - before))
     return image
 
 

@@ -38,9 +38,7 @@ def list_volumes(folder: Path, volumes: list[np.ndarray], **keys: Any) -> Any:
     lines = [f"{number}.nii,{number % 2}" for number in range(len(volumes))]
     (folder / "labels.csv").write_text("\n".join(["file,label", *lines]))
     source = LabelledVolumes(str(folder / "labels.csv"), slices=8, size=16, **keys)
-    return source.list_samples(
-        {}, 0
-    )
+    return source.list_samples({}, 0)
 
 
 @pytest.mark.parametrize(
