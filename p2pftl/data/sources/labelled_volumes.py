@@ -156,7 +156,8 @@ class LabelledVolumes(SiteSource):
         ]
         _check_listed_once(volumes)
         files = [volume.files for volume in volumes]
-        used = finder.check_volumes(files, cache.index(self._make_decoder(), files), self.window)
+        results = cache.index(self._make_decoder(), files)
+        used = finder.check_volumes(files, results, self.window)
         volumes, checksums = [volumes[k] for k in used], [own.checksum for own in used.values()]
         if not volumes:
             raise make_empty_error("volume", finder.omissions, self.manifest)

@@ -98,7 +98,7 @@ def _read_voxels(image: Any, path: Path) -> Array:
     if path.suffix.lower() != ".gz":
         return np.asanyarray(image.dataobj)
     with gzip.open(path) as file:
-        voxels = np.asanyarray(type(image).from_stream(file).dataobj)
+        voxels: Array = np.asanyarray(type(image).from_stream(file).dataobj)
         while file.read(2**20):
             pass
     return voxels

@@ -27,9 +27,9 @@ def find_scale(voxels: Array) -> str:
     """Return the one of SCALES on which the values of a volume seem to be."""
     air_or_fat = tissue = dense = 0
     for image in voxels:  # so that a large array need not be in memory
-        air_or_fat += np.count_nonzero((image > _AIR_TO_FAT[0]) & (image < _AIR_TO_FAT[1]))
-        tissue += np.count_nonzero((image > _SHIFTED_TISSUE[0]) & (image < _SHIFTED_TISSUE[1]))
-        dense += np.count_nonzero(image > 500)
+        air_or_fat += _count_between(image, *_AIR_TO_FAT)
+        tissue += _count_between(image, *_SHIFTED_TISSUE)
+        dense += _count_between(image, 500, np.inf)
     # most of a body is soft tissue; in HU only little of its bone has these values
     if tissue > max(0.5 * dense, air_or_fat):
         return SHIFTED
@@ -70,6 +70,10 @@ def judge_scale(
         return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}, unlike the training ones")]
     fix = "add 1024 to the centre of data.window" if scale == SHIFTED else "check data.window"
     return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}; {fix}")]
+
+
+def _count_between(image: Array, low: float, high: float) -> int:
+    return int(np.count_nonzero((image > low) & (image < high)))
 
 
 def _is_shifted(window: Window) -> bool:

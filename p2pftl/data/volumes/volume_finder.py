@@ -234,7 +234,8 @@ class VolumeFinder(FolderReader):
                 no_slices.append(file)
             else:
                 kinds[file.path] = FileKind("CT", headers[0].series)
-        for file, kind in zip(no_slices, self.cache.index(KindDecoder(), no_slices), strict=True):
+        results = self.cache.index(KindDecoder(), no_slices)
+        for file, kind in zip(no_slices, results, strict=True):
             kinds[file.path] = FileKind() if isinstance(kind, DataError) else kind
         return kinds
 
