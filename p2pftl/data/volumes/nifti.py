@@ -29,6 +29,9 @@ _NO_ORIENTATION = Reason(
     codes.INVALID_VOLUME,
     "have no orientation (neither qform nor sform): left, front and head are a guess",
 )
+_IDENTITY = Reason(
+    codes.INVALID_VOLUME, "have the identity as affine: were voxel size and orientation lost?"
+)
 _TWO_ORIENTATIONS = Reason(
     codes.INVALID_VOLUME,
     "have a qform and an sform that disagree on position or orientation: the sform is used",
@@ -111,6 +114,8 @@ def _read_affine(header: Any) -> tuple[Affine, list[Reason]]:
         reasons.append(_NO_ORIENTATION)
     elif header["sform_code"] and header["qform_code"] and not _forms_agree(header):
         reasons.append(_TWO_ORIENTATIONS)
+    elif np.array_equal(affine, np.eye(4)):  # what scripts write that have only the array
+        reasons.append(_IDENTITY)
     unit, mm = _UNITS.get(int(header["xyzt_units"]) % 8, ("", 1.0))
     if unit:
         reasons.append(Reason(codes.IMAGE_CONVERTED, f"converted to mm: their unit is {unit}"))

@@ -118,6 +118,11 @@ def test_an_orientation_that_is_missing_or_ambiguous_is_noted(
     assert not qform or facts.geometry.column_step == (2.5, 0, 0)
 
 
+def test_an_array_that_was_saved_without_its_geometry_is_noted(tmp_path: Path) -> None:
+    facts = read_image(tmp_path, nibabel.Nifti1Image(CT, np.eye(4)))[1]
+    assert [reason.code for reason in facts.reasons] == ["E341"]
+
+
 @pytest.mark.parametrize("row", [(0, 0, 0, 0), (-2.5, 0, 0, 0), (0, 0, np.nan, 0)])
 def test_axes_that_span_no_volume_are_refused(tmp_path: Path, row: tuple[float, ...]) -> None:
     scan = scan_nifti()
