@@ -431,8 +431,8 @@ def _describe_masks(
     else:
         listing = list_cases(str(base), str(table) if table else None)
         cases, labels = list(listing.cases), listing.labels
-    if labels:  # nnU-Net's masks are complete
-        keys["complete"] = names = list(labels)
+    if labels:
+        names = list(labels)
     else:
         contoured = [_list_structures(case) for case in _take_sample(cases, SAMPLED_CASES)]
         counts = Counter(name for own in contoured for name in own)
@@ -481,8 +481,7 @@ def _list_structures(case: Case) -> set[str]:
         if kind != NIFTI:
             names.update(name.lower() for name in list_structure_names(file))
         elif file == case.mask or len(masks) == 1:
-            voxels = read_nifti_mask(file, case.where)[0]
-            names.update(str(n) for n in np.flatnonzero(np.bincount(voxels.ravel("K"))) if n)
+            names.update(str(n) for n in read_nifti_mask(file, case.where)[2] if n > 0)
         else:
             names.add(get_stem(file).lower())
     return {name for name in names if not _OUTLINE.fullmatch(name)}

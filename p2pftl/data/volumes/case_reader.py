@@ -2,25 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+import hashlib
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pftl import codes
-from p2pftl.data.volumes.cases import Case
-from p2pftl.data.volumes.dicom_masks import Series, read_segments, read_structures
-from p2pftl.data.volumes.geometry import Affine, Array
-from p2pftl.data.volumes.grid import allocate, reorient
-from p2pftl.data.volumes.nifti import get_stem, read_nifti_mask
-from p2pftl.data.volumes.structures import FoundStructures, Patterns, match_name
-from p2pftl.data.volumes.volume_finder import (
-    MASK_KINDS,
-    NIFTI,
-    VolumeFinder,
+from p2pftl.data.cache.decode_cache import Decoded, Decoder
+from p2pftl.data.cohort import Window
+from p2pftl.data.volumes.accounts import Account, Fate
+from p2pftl.data.volumes.cases import NNUNET_FILE, Case
+from p2pftl.data.volumes.cohort import OriginalMasks
+from p2pftl.data.volumes.dicom_masks import read_contours, read_segments
+from p2pftl.data.volumes.geometry import Array, Geometry
+from p2pftl.data.volumes.grid import (
+    Grid,
+    choose_grid,
+    find_box,
+    reorient,
+    resample_image,
+    resample_labels,
+    restore_labels,
 )
+from p2pftl.data.volumes.nifti import get_stem, read_nifti_mask
+from p2pftl.data.volumes.regions import (
+    Region,
+    intersect_boxes,
+    join_regions,
+    paint_label_map,
+    split_label_map,
+)
+from p2pftl.data.volumes.structures import FoundStructures
+from p2pftl.data.volumes.volume_finder import MASK_KINDS, NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles, read_volume
 from p2pftl.errors import DataError
 
@@ -31,27 +48,17 @@ class CaseFiles:
 
     Attributes:
         masks: file -> "NIfTI", "RTSTRUCT" or "SEG"
+        structures: names of the structures that count; empty for all
     """
 
     volume: VolumeFiles
-    masks: Mapping[Path, str]
+    masks: Mapping[Path, str] = field(repr=False)
+    structures: tuple[str, ...] = ()
 
-
-@dataclass(frozen=True)
-class MaskedVolume:
-    """A volume and its mask on the same voxels.
-
-    Attributes:
-        hu: int16 HU
-        facts: its geometry, and what else reading has shown
-        mask: uint8: 0, or the number of a structure, from 1
-        contoured: [structures] bool, whether the masks have it
-    """
-
-    hu: Array
-    facts: VolumeFacts
-    mask: Array
-    contoured: npt.NDArray[np.bool_]
+    @property
+    def where(self) -> str:
+        """Description of the case, for error messages."""
+        return self.volume.where
 
 
 def find_case_files(case: Case, finder: VolumeFinder) -> CaseFiles | None:
@@ -89,83 +96,184 @@ def find_case_files(case: Case, finder: VolumeFinder) -> CaseFiles | None:
             where=case.where,
             fix="add a NIfTI, RTSTRUCT or DICOM SEG file, or leave this volume out",
         )
-    return CaseFiles(replace(volumes[0], channel=case.channel), mask_files)
+    return CaseFiles(replace(volumes[0], channel=case.channel), mask_files, case.structures)
 
 
-def read_case(files: CaseFiles, patterns: Patterns, labels: Mapping[str, int]) -> MaskedVolume:
-    """Read a volume and its masks.
+@dataclass(frozen=True)
+class CaseFacts:
+    """What decoding a case has shown.
 
-    Args:
-        patterns: pattern for the names of each structure
-        labels: name -> number in masks of NIfTI files; empty if they have no names
-
-    Raises:
-        DataError: E3xx
+    Attributes:
+        grid: the training grid
+        boxes: structure -> start and stop along each axis of its region, for those in the masks
+        account: what became of the masks
+        checksum: of the voxels of the volume and the masks, and of their positions
     """
-    hu, facts = read_volume(files.volume)
-    where, slices, affine = files.volume.where, files.volume.slices, facts.geometry.affine
-    series = Series(facts.geometry, slices[0].header.series) if slices else None
-    mask = allocate(hu.shape, np.uint8)
-    contoured = np.zeros(len(patterns), np.bool_)
-    for path, kind in files.masks.items():
-        if kind == NIFTI:
-            found = _read_nifti_structures(path, where, patterns, labels, (affine, hu.shape))
-        else:
-            found = _read_dicom_structures(path, kind, where, patterns, series)
-        np.maximum(mask, found.mask, out=mask)  # of structures that overlap the last one counts
-        contoured[[number - 1 for number in found.numbers]] = True
-    return MaskedVolume(hu, facts, mask, contoured)
+
+    volume: VolumeFacts
+    grid: Grid
+    boxes: Mapping[str, tuple[tuple[int, int], ...]]
+    account: Account
+    checksum: bytes
 
 
-def _read_nifti_structures(
-    path: Path,
-    where: str,
-    patterns: Patterns,
-    labels: Mapping[str, int],
-    grid: tuple[Affine, tuple[int, ...]],
-) -> FoundStructures:
-    """Read the structures in a NIfTI file.
+@dataclass(frozen=True)
+class CaseDecoder(Decoder[CaseFiles, CaseFacts]):
+    """Read a volume and its masks, and bring them to the training grid.
 
-    A file whose name is that of a structure has this one only, any other has a number for each.
+    The arrays are "image" (int16 HU) and "labels" (uint8) on that grid, and "region NAME", the
+    `Region.bits` of each structure on the original voxels.
+
+    Attributes:
+        patterns: structure -> regular expression for its names, in the order of their numbers
+        labels: name -> value in the NIfTI masks; empty if the values have no names
+        spacing: of the training grid in mm
+        window: (centre, width) in HU; borders that it shows black are cut off
     """
-    names = {number: name for name, number in labels.items()} or {n: str(n) for n in range(1, 256)}
-    stem = get_stem(path)  # one of digits is a patient's number, not a label's
-    by_file = set() if labels or stem.isdigit() else match_name(stem, patterns)
-    by_label = {label: match_name(name, patterns) for label, name in names.items()}
-    if not by_file and not any(by_label.values()):
-        return FoundStructures(np.zeros((), np.uint8))
-    voxels, affine = read_nifti_mask(path, where)
-    new_numbers = np.zeros(256, np.uint8)  # of each label
-    if by_file:
-        found = by_file
-        new_numbers[1:] = max(by_file)
-    else:
-        found = set()
-        for label in np.flatnonzero(np.bincount(voxels.ravel("K"))).tolist():
-            if matches := by_label.get(label):
-                found |= matches
-                new_numbers[label] = max(matches)
-    mask = reorient(new_numbers[voxels], affine, *grid)
-    if mask is None:
-        raise DataError(
-            codes.MASK_MISMATCH,
-            "the mask does not have the voxels of its volume",
-            where=where,
-            fix="export the mask on the voxels of the volume",
-        )
-    return FoundStructures(mask, found)
+
+    patterns: Mapping[str, str]
+    labels: Mapping[str, int]
+    spacing: tuple[float, float, float]
+    window: Window
+    task: ClassVar[str] = "volumes"
+    types: ClassVar[tuple[type, ...]] = (CaseFacts, VolumeFacts, Geometry, Grid)
+
+    def list_files(self, item: CaseFiles) -> Sequence[Path]:
+        return [*item.volume.paths, *item.masks]
+
+    def describe_item(self, item: CaseFiles) -> str:
+        return repr((item.structures, item.volume.channel))
+
+    def decode(self, item: CaseFiles) -> Decoded[CaseFacts]:
+        hu, volume = read_volume(item.volume)
+        geometry = volume.geometry
+        found = self._read_masks(item, geometry)
+        # The masks have no say in the box: `predict` has none.
+        box = find_box(hu, np.broadcast_to(0, hu.shape), self.window[0] - self.window[1] / 2)
+        grid = choose_grid(geometry, box, self.spacing)
+        arrays = {f"region {name}": region.bits for name, region in found.regions.items()}
+        boxes = {
+            name: tuple((side.start, side.stop) for side in region.box)
+            for name, region in found.regions.items()
+        }
+        checksum = hashlib.sha256(volume.checksum)
+        for name in sorted(boxes):
+            checksum.update(repr((name, boxes[name])).encode() + found.regions[name].bits.tobytes())
+        arrays["image"] = resample_image(hu, geometry, grid)
+        arrays["labels"] = _resample_structures(found, geometry, grid)
+        account = {fate: dict(counts) for fate, counts in found.account.items()}
+        return Decoded(CaseFacts(volume, grid, boxes, account, checksum.digest()), arrays)
+
+    def get_original(
+        self, decoded: Decoded[CaseFacts], contoured: Collection[str]
+    ) -> OriginalMasks:
+        """Return the original masks of a case; a contoured structure that they lack is empty."""
+        facts, regions = decoded.facts, {}
+        for number, name in enumerate(self.patterns, 1):
+            if name in facts.boxes:
+                box = tuple(slice(*limits) for limits in facts.boxes[name])
+                regions[number] = Region(box, decoded.arrays[f"region {name}"])
+            elif name in contoured:
+                regions[number] = join_regions([])
+        return OriginalMasks(regions, facts.volume.geometry, facts.grid)
+
+    def _read_masks(self, item: CaseFiles, geometry: Geometry) -> FoundStructures:
+        """Return the structures that count in a case, on the voxels of its volume."""
+        found = FoundStructures(self.patterns, geometry.shape, item.where)
+        has_numbers = len(item.masks) == 1 or _name_numbers(found)
+        for path, kind in item.masks.items():
+            if kind == NIFTI:
+                self._read_nifti(path, geometry, found, has_numbers)
+            elif item.volume.slices:
+                read = read_segments if kind == "SEG" else read_contours
+                read(path, item.volume.slices[0].header.series, geometry, found)
+            else:
+                raise DataError(
+                    codes.MASK_MISMATCH,
+                    f"the mask is a DICOM {kind}, but the volume is no DICOM series",
+                    where=item.where,
+                    fix="give the series to which the mask refers",
+                )
+        for name in [own for own in found.regions if own not in (item.structures or self.patterns)]:
+            found.count(Fate.UNCHECKED, [name], found.regions.pop(name).size)
+        return found
+
+    def _read_nifti(
+        self, path: Path, geometry: Geometry, found: FoundStructures, has_numbers: bool
+    ) -> None:
+        """Add the structures in a NIfTI file to `found`.
+
+        A file with the name of a structure has this one only, any other has a value for each.
+
+        Args:
+            has_numbers: whether a file without such a name is worth reading
+        """
+        stem = get_stem(path)  # one of digits is a patient's number, not a label's
+        by_file = [] if self.labels or stem.isdigit() else found.match(stem)
+        if not by_file and not has_numbers:
+            found.count(Fate.UNMATCHED, [""])
+            return
+        stored, affine, values = read_nifti_mask(path, found.where)
+        voxels = reorient(stored, affine, geometry.affine, geometry.shape)
+        if voxels is None:
+            raise DataError(
+                codes.MASK_MISMATCH,
+                "the mask does not have the voxels of its volume",
+                where=found.where,
+                fix="export the mask on the voxels of the volume",
+            )
+        parts: dict[str, list[Region]] = {name: [] for name in by_file}
+        for value, region in split_label_map(voxels, values).items():
+            structures = by_file * (value > 0) if by_file else self._match_value(value, found)
+            for name in structures:
+                parts.setdefault(name, []).append(region)
+            if not structures:
+                found.count(Fate.UNLISTED, [f"value {value}"], region.size)
+        found.count(Fate.MANY_VALUES, [name for name in by_file if len(parts[name]) > 1])
+        for name, regions in parts.items():
+            found.add([name], regions)
+
+    def _match_value(self, value: int, found: FoundStructures) -> list[str]:
+        """Return the structures that have a value in a label map.
+
+        Raises:
+            DataError: E333 if the values have names, and this one has none
+        """
+        names = [name for name, number in self.labels.items() if number == value]
+        if self.labels and not names:
+            raise DataError(
+                codes.INVALID_LABEL,
+                f"its label map has the value {value}, which {NNUNET_FILE} does not list",
+                where=found.where,
+                fix=f"correct the label map, or add the label to {NNUNET_FILE}",
+            )
+        return list({own: 0 for name in names or [str(value)] for own in found.match(name)})
 
 
-def _read_dicom_structures(
-    path: Path, kind: str, where: str, patterns: Patterns, series: Series | None
-) -> FoundStructures:
-    """Read the structures in an RTSTRUCT or SEG file."""
-    if series is None:
-        raise DataError(
-            codes.MASK_MISMATCH,
-            f"the mask is a DICOM {kind}, but the volume is no DICOM series",
-            where=where,
-            fix="give the series to which the mask refers",
-        )
-    read = read_segments if kind == "SEG" else read_structures
-    return read(path, series, patterns, where)
+def _name_numbers(found: FoundStructures) -> bool:
+    """Return whether some structure is named by a value of a label map."""
+    written = re.findall(r"-?\d+", " ".join(found.patterns.values()))
+    return any(found.match(str(value)) for value in {*range(1, 256), *map(int, written)})
+
+
+def _resample_structures(found: FoundStructures, geometry: Geometry, grid: Grid) -> Array:
+    """Return the label map on the training grid, and count the voxels that it has and lacks.
+
+    A voxel is kept if it has its label again when that map is brought back, as an answer is.
+    """
+    numbers = {name: number for number, name in enumerate(found.patterns, 1)}
+    regions = {numbers[name]: region for name, region in found.regions.items()}
+    labels = paint_label_map(regions, geometry.shape)
+    resampled = resample_labels(labels, geometry, grid)
+    restored = restore_labels(resampled, grid, geometry)
+    for name, region in found.regions.items():
+        own = labels[region.box] == numbers[name]
+        visible = np.count_nonzero(own)
+        within = np.count_nonzero(labels[intersect_boxes(region.box, grid.box)] == numbers[name])
+        kept = np.count_nonzero(own & (restored[region.box] == numbers[name]))
+        found.count(Fate.COVERED, [name], region.size - visible)
+        found.count(Fate.CUT_OFF, [name], visible - within)
+        found.count(Fate.RESAMPLED, [name], within - kept)
+        found.count(Fate.KEPT, [name], kept)
+        found.count(Fate.VANISHED, [name], region.size > 0 and not kept)
+    return resampled

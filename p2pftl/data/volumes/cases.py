@@ -210,7 +210,7 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
             cases.append(Case(where, file, root / masks / name, name, split=split, channel=part))
     if not cases:
         raise DataError(codes.DATA_NOT_FOUND, "imagesTr holds no images", where=path)
-    return CaseList(tuple(cases), labels, findings)
+    return CaseList(tuple(cases), labels, findings, complete=True)
 
 
 def _find_ct_channel(file: Path, where: str) -> tuple[int | None, tuple[Finding, ...]]:

@@ -2,14 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.data.volumes.geometry import Geometry
+from p2pftl.data.volumes.grid import Grid, restore_labels
+from p2pftl.data.volumes.regions import Region, paint_label_map, split_label_map
+
 Volume = npt.NDArray[np.int16]
 StructureMask = npt.NDArray[np.uint8]
+
+
+@dataclass(frozen=True)
+class OriginalMasks:
+    """The masks of one patient on the voxels on which they were drawn; answers are scored there.
+
+    Attributes:
+        regions: number from 1 -> voxels, of each structure that was contoured
+        geometry: where the voxels lie
+        grid: the training grid, None if it has the same voxels
+    """
+
+    regions: Mapping[int, Region]
+    geometry: Geometry
+    grid: Grid | None = None
+
+    def paint(self) -> StructureMask:
+        """Return the true label map; see `paint_label_map`."""
+        return paint_label_map(self.regions, self.geometry.shape)
+
+    def restore(self, answer: StructureMask) -> StructureMask:
+        """Bring a label map from the training grid to the original voxels, as `predict` does."""
+        return restore_labels(answer, self.grid, self.geometry) if self.grid else answer
 
 
 @dataclass(frozen=True)
@@ -26,6 +53,7 @@ class VolumeCohort:
             was not is unknown, not background
         spacing_mm: (z, y, x), the same for all volumes
         window: (centre, width) in HU, for scaling to [0, 1]
+        originals: one per patient; empty if `masks` are the originals
     """
 
     volumes: Sequence[Volume]
@@ -34,9 +62,18 @@ class VolumeCohort:
     spacing_mm: tuple[float, float, float]
     window: tuple[float, float]
     structures: tuple[str, ...]
+    originals: Sequence[OriginalMasks] = ()
 
     def __len__(self) -> int:
         return len(self.volumes)
+
+    def get_original(self, row: int) -> OriginalMasks:
+        """Return the masks against which the answer for a patient is scored."""
+        if self.originals:
+            return self.originals[row]
+        mask, numbers = self.masks[row], np.flatnonzero(self.contoured[row]) + 1
+        geometry = Geometry.from_affine(np.diag([*self.spacing_mm, 1]), mask.shape)
+        return OriginalMasks(split_label_map(mask, numbers.tolist()), geometry)
 
     def count_contours(self) -> tuple[int, ...]:
         """Return the number of volumes in which each structure was contoured."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -15,13 +17,16 @@ from pydicom.errors import InvalidDicomError
 
 from p2pftl import codes
 from p2pftl.data.dicom.slice_file import MULTI_FRAME_FILE_CAP, open_dicom_file
+from p2pftl.data.volumes.accounts import Fate
 from p2pftl.data.volumes.dicom_series import find_references
-from p2pftl.data.volumes.geometry import Geometry
-from p2pftl.data.volumes.nifti import require_volume_readers
-from p2pftl.data.volumes.structures import FoundStructures, Patterns, match_name
+from p2pftl.data.volumes.geometry import Array, Geometry
+from p2pftl.data.volumes.nifti import SIDE_CAP, require_volume_readers
+from p2pftl.data.volumes.regions import Mask, Region, join_boxes, measure_box
+from p2pftl.data.volumes.structures import FoundStructures
 from p2pftl.errors import DataError
 
-GEOMETRY_TOLERANCE = 0.01  # mm
+TOLERANCE = 0.1  # voxels by which a contour or a frame may miss its place
+XOR = "CLOSEDPLANAR_XOR"
 # what pydicom and highdicom raise for damaged files; their messages can contain header text
 DAMAGES = (
     ArithmeticError,
@@ -35,19 +40,8 @@ DAMAGES = (
     ValueError,
 )
 
-Mask = npt.NDArray[np.bool_]
-
-
-@dataclass(frozen=True)
-class Series:
-    """The DICOM series on which masks were drawn.
-
-    Attributes:
-        uid: SeriesInstanceUID
-    """
-
-    geometry: Geometry
-    uid: str = field(repr=False)
+Points = npt.NDArray[np.float64]
+"""[k, 3]: slice, row and column of each point, with fractions."""
 
 
 def list_structure_names(path: Path) -> list[str]:
@@ -59,71 +53,71 @@ def list_structure_names(path: Path) -> list[str]:
     return []
 
 
-def read_structures(path: Path, series: Series, patterns: Patterns, where: str) -> FoundStructures:
-    """Read the structures with contours in an RTSTRUCT file, on the voxels of its series.
+def read_contours(path: Path, series: str, geometry: Geometry, found: FoundStructures) -> None:
+    """Add the regions of an RTSTRUCT file to `found`. One without a closed contour is unknown.
 
-    The contours of a structure in one slice follow the even-odd rule, so that holes are holes.
+    Args:
+        series: SeriesInstanceUID of the volume
 
     Raises:
-        DataError: E342 if it refers to another series, E343 if it is damaged
+        DataError: E342 if it does not fit the series, E343 if it is damaged
     """
-    found = FoundStructures(np.zeros(series.geometry.shape, np.uint8))
-    with open_dicom_file(path, where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
-        structures = dcmread(file, force=True)
-        _check_references(structures, series, where)
-        names = {int(roi.ROINumber): str(roi.ROIName) for roi in structures.StructureSetROISequence}
-        for roi in structures.ROIContourSequence:
-            contours = [
-                np.array(contour.ContourData, np.float64).reshape(-1, 3)
-                for contour in roi.get("ContourSequence") or ()
-                if contour.ContourGeometricType == "CLOSED_PLANAR"
-            ]
-            numbers = match_name(names[int(roi.ReferencedROINumber)], patterns)
-            if contours and numbers:
-                found.add(numbers, _fill_contours(contours, series, where))
-        return found
+    with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
+        dataset = dcmread(file, force=True)
+        _check_references(dataset, series, found.where)
+        names = {int(roi.ROINumber): str(roi.ROIName) for roi in dataset.StructureSetROISequence}
+        for roi in dataset.ROIContourSequence:
+            structures = found.match(names[int(roi.ReferencedROINumber)])
+            if not structures:
+                found.count(Fate.UNMATCHED, [""])
+            elif planes := _sort_contours(roi, geometry, structures, found):
+                found.add(structures, _fill_planes(planes, structures, found))
+        return
     raise DataError(
-        codes.MISSING_MASK, "the contours are damaged", where=where, fix="export them again"
+        codes.MISSING_MASK, "the contours are damaged", where=found.where, fix="export them again"
     )
 
 
-def read_segments(path: Path, series: Series, patterns: Patterns, where: str) -> FoundStructures:
-    """Read the segments of a DICOM SEG file, on the voxels of its series.
+def read_segments(path: Path, series: str, geometry: Geometry, found: FoundStructures) -> None:
+    """Add the segments of a DICOM SEG file to `found`. Fractions count from one half.
+
+    Args:
+        series: SeriesInstanceUID of the volume
 
     Raises:
-        DataError: E342 if it refers to another series, E343 if it is damaged
+        DataError: E342 if it does not fit the series, E343 if it is damaged
     """
     require_volume_readers()
     import highdicom
 
-    found = FoundStructures(np.zeros(series.geometry.shape, np.uint8))
-    with open_dicom_file(path, where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
-        segmentation = highdicom.seg.segread(file)
-        _check_references(segmentation, series, where)
-        geometry = highdicom.VolumeGeometry(series.geometry.affine, found.mask.shape, "PATIENT")
-        for number in segmentation.segment_numbers:
-            name = str(segmentation.get_segment_description(number).segment_label)
-            if numbers := match_name(name, patterns):
-                segment = segmentation.get_volume(segment_numbers=[number], combine_segments=True)
-                voxels = segment.match_geometry(geometry, tol=GEOMETRY_TOLERANCE).array
-                found.add(numbers, voxels > 0)
-        return found
+    with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
+        dataset = highdicom.seg.segread(file)
+        _check_references(dataset, series, found.where)
+        structures = {
+            int(number): found.match(str(dataset.get_segment_description(number).segment_label))
+            for number in dataset.segment_numbers
+        }
+        found.count(Fate.UNMATCHED, [""], sum(not own for own in structures.values()))
+        wanted = {number: own for number, own in structures.items() if own}
+        parts: dict[int, list[Region]] = {number: [] for number in wanted}
+        faint = dict.fromkeys(wanted, 0)
+        for frame in range(1, dataset.number_of_frames + 1):
+            for number, (mask, below) in _read_frame(dataset, frame, list(wanted)).items():
+                faint[number] += below
+                if mask.any():
+                    parts[number].append(_place_frame(dataset, frame, mask, geometry, found.where))
+        for number, own in wanted.items():
+            found.add(own, parts[number], faint[number])
+        return
     raise DataError(
-        codes.MISSING_MASK,
-        "the segments are damaged, or not on the voxels of the series",
-        where=where,
-        fix="export them again",
+        codes.MISSING_MASK, "the segments are damaged", where=found.where, fix="export them again"
     )
 
 
-def _check_references(dataset: Dataset, series: Series, where: str) -> None:
-    """Check that an RTSTRUCT or SEG refers to the series, if it names any.
-
-    Raises:
-        DataError: E342
-    """
+def _check_references(dataset: Dataset, series: str, where: str) -> None:
+    """Raise E342 if an RTSTRUCT or SEG names series, but not this one."""
     references = find_references(dataset)
-    if references and series.uid not in references:
+    if references and series not in references:
         raise DataError(
             codes.MASK_MISMATCH,
             "the mask refers to another series than the one beside it",
@@ -132,35 +126,159 @@ def _check_references(dataset: Dataset, series: Series, where: str) -> None:
         )
 
 
-def _fill_contours(contours: Sequence[npt.NDArray[np.float64]], series: Series, where: str) -> Mask:
-    """Return the voxels whose centres are inside an odd number of contours.
+def _find_indices(points: Array, geometry: Geometry) -> Points:
+    """Return the indices of points [k, 3] in mm; rows and columns are of the nearest slice."""
+    slices = geometry.find_slices(points)
+    k = np.clip(math.floor(slices.mean() + 0.49), 0, geometry.shape[0] - 1)
+    return np.column_stack([slices, geometry.find_pixels(points, k)])
 
-    Args:
-        contours: corners of each, [k, 3] in mm
-        series: series on which they were drawn
-        where: description of the file, for error messages
+
+def _find_slice(position: float, slices: int, where: str) -> int:
+    """Return the nearest slice; of two the first, also if the position is a little off.
 
     Raises:
-        DataError: E342 if a contour is in no slice
+        DataError: E342 if the position is beyond the series
     """
-    slices, rows, columns = series.geometry.shape
-    # where a line from the left enters or leaves a contour; the last column is outside the image
-    crossings = np.zeros((slices, rows, columns + 1), np.uint8)
-    for contour in contours:
-        k = round(series.geometry.find_slices(contour).mean())
-        if not 0 <= k < slices:
-            raise DataError(
-                codes.MASK_MISMATCH,
-                "has contours where the series has no slice",
-                where=where,
-                fix="give the whole series",
-            )
-        row, column = series.geometry.find_pixels(contour, k).T
-        next_row, next_column = np.roll(row, -1), np.roll(column, -1)
-        lines = np.arange(rows)[:, None]
-        line, edge = np.nonzero((row <= lines) != (next_row <= lines))
-        slope = (next_column - column)[edge] / (next_row - row)[edge]
-        at = np.ceil(column[edge] + (line - row[edge]) * slope).clip(0, columns).astype(int)
-        np.add.at(crossings[k], (line, at), 1)
-    inside: Mask = np.cumsum(crossings, axis=2, dtype=np.uint8)[..., :columns] % 2 == 1
-    return inside
+    if not -0.51 < position < slices - 0.49:
+        raise DataError(
+            codes.MASK_MISMATCH,
+            "has masks where the series has no slice",
+            where=where,
+            fix="give the whole series",
+        )
+    return max(0, math.floor(position + 0.49))
+
+
+def _sort_contours(
+    roi: Dataset, geometry: Geometry, structures: Sequence[str], found: FoundStructures
+) -> dict[float, list[tuple[Points, bool]]]:
+    """Return position among the slices -> the closed contours there, and whether each is XOR.
+
+    Raises:
+        ValueError: if a contour is not finite, or far larger than any image
+    """
+    planes: dict[float, list[tuple[Points, bool]]] = defaultdict(list)
+    for contour in roi.get("ContourSequence") or ():
+        kind = contour.ContourGeometricType
+        points = _find_indices(np.array(contour.ContourData, np.float64).reshape(-1, 3), geometry)
+        if kind not in ("CLOSED_PLANAR", XOR) or np.ptp(points[:, 0]) > 0.5:
+            found.count(Fate.NO_AREA, structures)
+            continue
+        if not np.ptp(points, axis=0).max() <= 2 * SIDE_CAP:
+            raise ValueError
+        position = float(points[:, 0].mean())
+        found.count(Fate.BETWEEN, structures, abs(position - round(position)) > TOLERANCE)
+        plane = next((own for own in planes if abs(own - position) < TOLERANCE), position)
+        planes[plane].append((points, kind == XOR))
+    return planes
+
+
+def _fill_planes(
+    planes: dict[float, list[tuple[Points, bool]]],
+    structures: Sequence[str],
+    found: FoundStructures,
+) -> list[Region]:
+    """Return the voxels of each plane of `_sort_contours`, in its nearest slice.
+
+    A contour around no voxel's centre gets the nearest voxel, or a small nodule would leave the
+    score.
+    """
+    parts, slices = [], set()
+    for position, contours in planes.items():
+        k = _find_slice(position, found.shape[0], found.where)
+        slices.add(k)
+        areas = [(_fill_contour(points, k), is_xor) for points, is_xor in contours]
+        parts.append(_combine_areas(areas, structures, found))
+        for (points, _), (area, _) in zip(contours, areas, strict=True):
+            if not area.size:
+                found.count(Fate.TINY, structures)
+                centre = np.rint(points[:, 1:].mean(0))
+                parts.append(Region.from_mask(np.ones((1, 1, 1), np.bool_), (k, *centre)))
+    steps = np.diff(sorted(slices))
+    found.count(Fate.SPARSE, structures, len(steps) > 1 and steps.min() > 1)
+    return parts
+
+
+def _combine_areas(
+    areas: Sequence[tuple[Region, bool]], structures: Sequence[str], found: FoundStructures
+) -> Region:
+    """Return the voxels of the filled contours of one plane, given whether each is XOR.
+
+    A contour within another is a hole, as is the overlap of XOR contours (DICOM PS3.3, C.8.8.6).
+    Others are joined, and one that is stored twice does not erase itself.
+    """
+    box = join_boxes(area.box for area, _ in areas)
+    filled, seen = np.zeros(measure_box(box), np.bool_), set()
+    for area, is_xor in sorted(areas, key=lambda pair: -pair[0].size):
+        if (key := (repr(area.box), area.bits.tobytes())) in seen:
+            for fate in (Fate.IN_FILE, Fate.REPEATED):
+                found.count(fate, structures, area.size)
+            continue
+        seen.add(key)
+        inside = area.unpack(box)
+        is_crossing = not is_xor and 0 < np.count_nonzero(filled & inside) < area.size
+        found.count(Fate.CROSSING, structures, is_crossing)
+        filled = filled | inside if is_crossing else filled ^ inside
+    return Region.from_mask(filled, [side.start for side in box])
+
+
+def _fill_contour(points: Points, k: int) -> Region:
+    """Return the voxels of slice `k` whose centres are inside a contour, also beyond the image."""
+    top, left = np.floor(points[:, 1:].min(0)).astype(int)
+    row, column = (points[:, 1:] - (top, left)).T
+    next_row, next_column = np.roll(row, -1), np.roll(column, -1)
+    # where a line from the left enters or leaves the contour
+    crossings = np.zeros((int(row.max()) + 1, int(column.max()) + 3), np.uint8)
+    lines = np.arange(len(crossings))[:, None]
+    line, edge = np.nonzero((row <= lines) != (next_row <= lines))
+    slope = (next_column - column)[edge] / (next_row - row)[edge]
+    at = np.ceil(column[edge] + (line - row[edge]) * slope).astype(int)
+    np.add.at(crossings, (line, at), 1)
+    inside = np.cumsum(crossings, axis=1, dtype=np.uint8) % 2 == 1
+    return Region.from_mask(inside[None], (k, top, left))
+
+
+def _read_frame(dataset: Any, frame: int, wanted: Sequence[int]) -> dict[int, tuple[Mask, int]]:
+    """Return for the wanted segments in a frame their mask, and the number of faint pixels."""
+    if dataset.SegmentationType == "LABELMAP":
+        pixels = dataset.get_stored_frame(frame)
+        return {number: (pixels == number, 0) for number in wanted}
+    groups = dataset.PerFrameFunctionalGroupsSequence[frame - 1]
+    if "SegmentIdentificationSequence" not in groups:
+        groups = dataset.SharedFunctionalGroupsSequence[0]
+    number = int(groups.SegmentIdentificationSequence[0].ReferencedSegmentNumber)
+    if number not in wanted:
+        return {}
+    pixels = dataset.get_stored_frame(frame)
+    highest = dataset.MaximumFractionalValue if dataset.SegmentationType == "FRACTIONAL" else 1
+    mask = pixels >= highest / 2
+    return {number: (mask, int(np.count_nonzero(pixels) - np.count_nonzero(mask)))}
+
+
+def _place_frame(dataset: Any, frame: int, mask: Mask, geometry: Geometry, where: str) -> Region:
+    """Return the mask [rows, columns] of a frame on the voxels of the series.
+
+    Raises:
+        DataError: E342 unless its pixels are those of a slice, in any order and extent
+    """
+    from highdicom.spatial import PixelToReferenceTransformer
+
+    rows, columns = mask.shape
+    to_mm = PixelToReferenceTransformer.for_image(dataset, frame_number=frame)
+    corners = _find_indices(to_mm(np.array([[0, 0], [0, rows], [columns, 0]])), geometry)
+    k = _find_slice(corners[0, 0], geometry.shape[0], where)
+    whole = np.rint(corners).astype(int)
+    sides = whole[1:] - whole[0]  # down the frame, and across it
+    if sides[0, 2]:
+        mask, sides = mask.T, sides[::-1]
+    fits = np.array_equal(np.abs(sides), [[0, mask.shape[0], 0], [0, 0, mask.shape[1]]])
+    if not fits or np.abs(corners - whole).max() > TOLERANCE:
+        raise DataError(
+            codes.MASK_MISMATCH,
+            "the segments are not on the voxels of the series",
+            where=where,
+            fix="export them on the voxels of the series",
+        )
+    down, across = sides[0, 1], sides[1, 2]
+    start = whole[0, 1:] + np.minimum((down + 1, across + 1), 0)
+    return Region.from_mask(mask[None, :: np.sign(down), :: np.sign(across)], (k, *start))

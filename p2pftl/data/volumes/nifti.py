@@ -21,10 +21,12 @@ from p2pftl.errors import DataError
 from p2pftl.optional import require_extra
 
 SIDE_CAP = 4096  # voxels
+LABELS_CAP = 1000  # different values in a mask; an image has more
 RAS_TO_LPS = np.diag([-1.0, -1.0, 1.0, 1.0])  # NIfTI counts to the right and front
 _SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
 _UNITS = {1: ("metres", 1000.0), 3: ("micrometres", 0.001)}  # by xyzt_units; all else is mm
 _FORM_TOLERANCE = 0.5  # voxels
+_LABEL_TOLERANCE = 0.05
 _NO_ORIENTATION = Reason(
     codes.INVALID_VOLUME,
     "have no orientation (neither qform nor sform): left, front and head are a guess",
@@ -131,18 +133,24 @@ def _forms_agree(header: Any) -> bool:
     return False
 
 
-def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine]:
-    """Read a mask as uint8; see `read_nifti`.
+def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine, list[int]]:
+    """Read a label map as whole numbers, its affine, and its values but 0; see `read_nifti`.
+
+    Values that are nearly whole are rounded: nibabel scales floats under an integer header.
 
     Raises:
-        DataError: also E330 if the voxels are not whole numbers from 0 to 255
+        DataError: also E330 if it has fractions, or more values than a label map
     """
     voxels, affine, _ = read_nifti(path, where)
-    numbers = voxels.astype(np.uint8) if voxels.dtype != np.uint8 else voxels
-    if not np.array_equal(numbers, voxels):
-        raise DataError(
-            codes.UNREADABLE_IMAGE,
-            "is no mask: its voxels are not whole numbers from 0 to 255",
-            where=where,
-        )
-    return numbers, affine
+    found = np.unique(np.concatenate([np.unique(image[image != 0]) for image in voxels]))
+    problem, fix = "", "keep only masks beside the volume, or name the mask in a table"
+    if not (np.abs(found) < 2**31).all() or len(values := np.unique(np.rint(found))) > LABELS_CAP:
+        problem = "its values are too many, too large or not finite"
+    elif (np.abs(found - np.rint(found)) > _LABEL_TOLERANCE).any():
+        problem = "its values are not whole numbers"
+        fix = "threshold probabilities, and resample masks by the nearest voxel"
+    if problem:
+        raise DataError(codes.UNREADABLE_IMAGE, f"is no mask: {problem}", where=where, fix=fix)
+    dtype = np.uint8 if ((values >= 0) & (values <= 255)).all() else np.int32
+    whole = np.rint(voxels) if voxels.dtype.kind == "f" else voxels
+    return whole.astype(dtype, copy=False), affine, [int(value) for value in values if value]

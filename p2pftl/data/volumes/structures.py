@@ -1,36 +1,72 @@
-"""Structures found in the masks of a volume, by the patterns of their names."""
+"""Collect the structures in the masks of one volume, by the patterns of their names."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import SupportsInt
 
-import numpy as np
+from p2pftl import codes
+from p2pftl.data.volumes.accounts import Fate
+from p2pftl.data.volumes.geometry import Shape
+from p2pftl.data.volumes.regions import Region, join_regions
+from p2pftl.errors import DataError
 
-from p2pftl.data.volumes.geometry import Array
 
-Patterns = Sequence[re.Pattern[str]]
-
-
-@dataclass(frozen=True)
+@dataclass
 class FoundStructures:
-    """The structures in one file of masks.
+    """The structures that the readers have found in the masks of a volume.
 
     Attributes:
-        mask: uint8: 0, or the number of a structure, from 1
-        numbers: numbers of the structures that the file has
+        patterns: structure -> regular expression for the whole of its names
+        shape: of the volume
+        where: description of the case, for error messages
+        regions: structure -> its voxels; one that was not contoured is missing
+        account: see `Account`
     """
 
-    mask: Array
-    numbers: set[int] = field(default_factory=set)
+    patterns: Mapping[str, str]
+    shape: Shape
+    where: str
+    regions: dict[str, Region] = field(default_factory=dict)
+    account: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
 
-    def add(self, numbers: set[int], inside: Array) -> None:
-        """Add structures with the same voxels. Where structures overlap the last one counts."""
-        self.numbers.update(numbers)
-        np.maximum(self.mask, max(numbers), out=self.mask, where=inside)
+    def match(self, name: str) -> list[str]:
+        """Return the structures that a name in the masks belongs to."""
+        return [own for own, pattern in self.patterns.items() if re.fullmatch(pattern, name)]
 
+    def count(self, fate: Fate, structures: Iterable[str], number: SupportsInt = 1) -> None:
+        """Add `number` to the account of each structure."""
+        for name in structures if number else ():
+            self.account[fate.name][name] += int(number)
 
-def match_name(name: str, patterns: Patterns) -> set[int]:
-    """Return the numbers of the structures, from 1, that have this name."""
-    return {number for number, pattern in enumerate(patterns, 1) if pattern.fullmatch(name)}
+    def add(self, structures: Sequence[str], parts: Sequence[Region], faint: int = 0) -> None:
+        """Add one mask to each of some structures.
+
+        Args:
+            parts: its voxels; they may overlap, and reach beyond the volume
+            faint: number of further voxels whose values are too low to count
+
+        Raises:
+            DataError: E342 if it has voxels, and none of them counts
+        """
+        inside = [part.clip(self.shape) for part in parts]
+        drawn, size = (sum(part.size for part in each) for each in (parts, inside))
+        if drawn + faint and not size:
+            fault = "lies outside the image" if drawn else "has only fractions below one half"
+            raise DataError(
+                codes.MASK_MISMATCH,
+                f"the mask of {structures[0]} {fault}",
+                where=self.where,
+                fix="export it as a binary mask on the voxels of its volume",
+            )
+        self.count(Fate.IN_FILE, structures, drawn + faint)
+        self.count(Fate.FAINT, structures, faint)
+        self.count(Fate.OUTSIDE, structures, drawn - size)
+        for name in structures:
+            earlier = [self.regions[name]] if name in self.regions else []
+            self.regions[name] = joined = join_regions([*earlier, *inside])
+            self.count(Fate.JOINED, [name], len(earlier))
+            self.count(Fate.REPEATED, [name], size + sum(r.size for r in earlier) - joined.size)

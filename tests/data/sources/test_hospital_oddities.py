@@ -38,6 +38,7 @@ from tests.data.sources.test_hospital_files import (
     write_table,
 )
 from tests.data.sources.test_images import folder, levels
+from tests.data.volumes.drawn_case import write_contours
 from tests.data.wording import list_counts
 from tests.runs import here, write_scenario
 
@@ -191,8 +192,8 @@ def test_opposites_are_no_slips(pair: tuple[str, str]) -> None:
 
 def write_masked_studies(root: Path) -> Volumes:
     for study in write_studies(root, 3, slices=4).iterdir():
-        write_nifti(study / "liver.nii.gz", make_volume()[1])
-    return Volumes(str(root), structures={"liver": "liver"})
+        write_contours(study / "rs.dcm", {"liver": []})
+    return Volumes(str(root), structures={"liver": "liver"}, complete=("liver",))
 
 
 def test_a_patient_without_a_usable_series_can_be_skipped(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import csv
 import json
+import mmap
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -160,7 +161,7 @@ def test_a_table_gives_each_twin_the_patients_of_its_site(tmp_path: Path) -> Non
     elsewhere.parent.mkdir()
     table.rename(elsewhere)
     source = Volumes(str(tmp_path), manifest=str(elsewhere), structures=NUMBERS, spacing=SPACING)
-    assert source.list_samples({}, 0) == catalogue
+    assert source.list_samples({}, 0).samples == catalogue.samples
     assert np.array_equal(source.read(catalogue.samples[5:6]).masks[0], MASK)
 
 
@@ -184,9 +185,11 @@ def test_large_volumes_are_mapped_from_a_file(
     write_dicom(tmp_path, write_rtstruct)
     monkeypatch.setattr(grid, "MEMORY_CAP", 1000)
     cohort = read(tmp_path)
-    assert isinstance(cohort.volumes[0], np.memmap)
     assert np.array_equal(cohort.volumes[0], HU)
     assert np.array_equal(cohort.masks[0], MASK)
+    fine = read(tmp_path, spacing=(1, 0.5, 0.5))
+    for array in (fine.volumes[0], fine.masks[0], fine.originals[0].regions[1].bits):
+        assert isinstance(array.base, mmap.mmap)
 
 
 def spoil_reference(folder: Path) -> None:

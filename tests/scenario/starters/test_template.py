@@ -327,7 +327,7 @@ def test_nnunet_folders_name_their_structures():
     labels = {"background": 0, "liver": 1, "tumour": 2}
     (DATA / "dataset.json").write_text(json.dumps({"labels": labels}))
     source, catalogue, _ = plan_starter()
-    assert catalogue.classes == source.complete == ("liver", "tumour")
+    assert catalogue.classes == ("liver", "tumour")
     assert source.window == (40, 400)
 
 
