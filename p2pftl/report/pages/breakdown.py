@@ -69,7 +69,8 @@ class Breakdown:
         )
 
     def format(self, value: object) -> str:
-        return format_metric(value, 2 if self.metric.is_share else 1)
+        is_small = isinstance(value, float) and 0 < value < 1  # so that 0.04 is not shown as 0.0
+        return format_metric(value, 2 if self.metric.is_share or is_small else 1)
 
 
 def render_breakdowns(report: ReportData) -> str:

@@ -1,80 +1,185 @@
-"""Dice and HD95 of segmented volumes."""
+"""Dice, HD95 and lesion-wise metrics, on the original voxels against the original masks."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from scipy.ndimage import binary_erosion, find_objects
+from scipy.ndimage import find_objects, label
 from scipy.spatial import KDTree
 
-from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.cohort import OriginalMasks, StructureMask, VolumeCohort
+from p2pftl.data.volumes.geometry import Geometry
+from p2pftl.data.volumes.regions import Box, Mask, join_boxes
 
-Mask = npt.NDArray[np.bool_]
+MIN_IOU = 0.1  # of a lesion and its finding, as in the PI-CAI challenge (Saha et al. 2024)
+CUBES_MM, FEW_POINTS = (8, 3), 5000  # they change only how long HD95 takes
+
+Points = npt.NDArray[np.float64]
 
 
 def compute_segmentation_metrics(
-    cohort: VolumeCohort, answers: Iterable[npt.NDArray[np.uint8]]
+    cohort: VolumeCohort, answers: Iterable[StructureMask]
 ) -> dict[str, Any]:
-    """Return Dice and HD95 of the answers for some volumes.
+    """Return the metrics of the answers for some volumes.
 
-    A structure counts in the volumes where it was contoured and where the mask or the answer has
-    it.
+    A structure counts in the volumes where it was contoured. Where neither the mask nor the answer
+    has it, it has no Dice and no HD95, and counts as a scan without false positives.
 
     Args:
-        answers: class of each voxel, for each volume
+        answers: class of each voxel of the training grid, for each volume
 
     Returns:
-        - dice, hd95: mean over the structures
-        - dice_by_structure, hd95_by_structure: structure -> mean over the patients
+        - dice, hd95, lesion_sensitivity, false_positives: mean over the structures
+        - the same with _by_structure: structure -> mean over the patients; the sensitivity is that
+          of the lesions of all patients together
         - dice_by_patient, hd95_by_patient: structure -> value of each patient, in order
 
         A value without any voxel to judge is None.
     """
     shape = len(cohort), len(cohort.structures)
     dice, distance = np.full(shape, np.nan), np.full(shape, np.nan)
-    for row, (mask, answer) in enumerate(zip(cohort.masks, answers, strict=True)):
-        for column in np.flatnonzero(cohort.contoured[row]):
-            true, predicted = mask == column + 1, answer == column + 1
-            if true.any() or predicted.any():
-                dice[row, column] = compute_dice(true, predicted)
-                distance[row, column] = compute_hd95(true, predicted, cohort.spacing_mm)
+    lesions, found, false = np.where(cohort.contoured, np.zeros((3, *shape)), np.nan)
+    for row, answer in zip(range(len(cohort)), answers, strict=True):
+        original = cohort.get_original(row)
+        for number, box, true, predicted in pair_masks(original, answer):
+            at = row, number - 1
+            dice[at] = compute_dice(true, predicted)
+            distance[at] = compute_hd95(true, predicted, original.geometry, box)
+            lesions[at], found[at], false[at] = match_lesions(true, predicted)
+    totals = np.nansum(lesions, 0)
+    sensitivity = np.nansum(found, 0, keepdims=True) / np.where(totals, totals, np.nan)
+    by_patient = {"dice": dice, "hd95": distance}
+    others = {"lesion_sensitivity": sensitivity, "false_positives": false}
     scores: dict[str, Any] = {}
-    for key, values in (("dice", dice), ("hd95", distance)):
+    for key, values in (by_patient | others).items():
         columns = dict(zip(cohort.structures, values.T, strict=True))
         means = {name: _mean_defined(column) for name, column in columns.items()}
         scores[key] = _mean_defined([value for value in means.values() if value is not None])
         scores[f"{key}_by_structure"] = means
-        scores[f"{key}_by_patient"] = {
-            name: [None if np.isnan(value) else round(float(value), 4) for value in column]
-            for name, column in columns.items()
-        }
+        if key in by_patient:
+            scores[f"{key}_by_patient"] = {
+                name: [None if np.isnan(value) else round(float(value), 4) for value in column]
+                for name, column in columns.items()
+            }
     return scores
+
+
+def pair_masks(
+    original: OriginalMasks, answer: StructureMask
+) -> Iterator[tuple[int, Box, Mask, Mask]]:
+    """Yield the contoured structures that the masks or the answer have, on the original voxels.
+
+    An answer has one class for each voxel. So where a smaller structure overlaps a larger one, its
+    class counts for the larger one too: everywhere if it lies wholly inside, else where both are.
+
+    Args:
+        answer: class of each voxel of the training grid
+
+    Yields:
+        The number of the structure, a box, and in it the true and the predicted mask.
+    """
+    answer, labels = original.restore(answer), original.paint()
+    boxes = dict(enumerate(find_objects(answer), 1))
+    sizes = {n: np.count_nonzero(labels[own.box] == n) for n, own in original.regions.items()}
+    for number, region in original.regions.items():
+        within = labels[region.box]
+        others, counts = np.unique(within[region.unpack() & (within != number)], return_counts=True)
+        inner = [n for n, count in zip(others.tolist(), counts, strict=True) if count == sizes[n]]
+        box = join_boxes([region.box, *filter(None, map(boxes.get, [number, *inner]))])
+        true = region.unpack(box)
+        predicted = true & (answer[box] == labels[box])
+        for own in (number, *inner):
+            predicted |= answer[box] == own
+        if true.size:
+            yield number, box, true, predicted
 
 
 def compute_dice(true: Mask, predicted: Mask) -> float:
     """Return the Dice coefficient of two masks, of which at least one is not empty."""
-    return float(2 * (true & predicted).sum() / (true.sum() + predicted.sum()))
+    total = np.count_nonzero(true) + np.count_nonzero(predicted)
+    return float(2 * np.count_nonzero(true & predicted) / total)
 
 
-def compute_hd95(true: Mask, predicted: Mask, spacing_mm: tuple[float, float, float]) -> float:
+def compute_hd95(true: Mask, predicted: Mask, geometry: Geometry, box: Box) -> float:
     """Return the 95th percentile of the distances between the surfaces of two masks, mm.
 
     It is the larger one of both directions, and the diagonal of the volume if a mask is empty.
+
+    Args:
+        box: the part of the volume that the masks cover
     """
     if not (true.any() and predicted.any()):
-        return float(np.linalg.norm(np.multiply(true.shape, spacing_mm)))
-    (box,) = find_objects((true | predicted).astype(np.uint8))
-    first, second = (
-        np.argwhere(part ^ binary_erosion(part)) * spacing_mm
-        for part in (true[box], predicted[box])
+        sides = np.linalg.norm([geometry.row_step, geometry.column_step], axis=1)
+        return math.hypot(sum(geometry.thicknesses), *sides * geometry.shape[1:])
+    part = geometry.crop(box)
+    first, second = _find_surface(true, part), _find_surface(predicted, part)
+    return max(_find_percentile(first, second), _find_percentile(second, first))
+
+
+def match_lesions(true: Mask, predicted: Mask) -> tuple[int, int, int]:
+    """Return the number of lesions, of those that were found, and of false findings.
+
+    Lesions and findings are sets of voxels that touch at a face, an edge or a corner. A lesion and
+    a finding match if their intersection is at least `MIN_IOU` of their union.
+    """
+    common = true & predicted
+    (lesions, lesion_sizes), (findings, finding_sizes) = (
+        _number_parts(mask, common) for mask in (true, predicted)
     )
-    return max(
-        float(np.percentile(KDTree(other).query(surface)[0], 95))
-        for surface, other in ((first, second), (second, first))
-    )
+    keys, overlaps = np.unique(lesions * len(finding_sizes) + findings, return_counts=True)
+    lesion, finding = np.divmod(keys, max(len(finding_sizes), 1))
+    unions = lesion_sizes[lesion] + finding_sizes[finding] - overlaps
+    found, right = (len(np.unique(own[overlaps / unions >= MIN_IOU])) for own in (lesion, finding))
+    return len(lesion_sizes), found, len(finding_sizes) - right
+
+
+def _number_parts(mask: Mask, at: Mask) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Return the connected part, from 0, of each voxel of `at`, and the size of each part."""
+    parts, count = label(mask, np.ones((3, 3, 3)))
+    return parts[at].astype(np.int64) - 1, np.bincount(parts[mask], minlength=count + 1)[1:]
+
+
+def _find_surface(mask: Mask, geometry: Geometry) -> Points:
+    """Return the centres [k, 3] in mm of the voxels that have a face towards the outside."""
+    inner = mask[1:-1, 1:-1, 1:-1].copy()
+    for axis in range(3):
+        for side in (slice(2, None), slice(-2)):  # many times as fast as binary_erosion
+            inner &= mask[tuple(side if k == axis else slice(1, -1) for k in range(3))]
+    surface = mask.copy()
+    surface[1:-1, 1:-1, 1:-1] ^= inner
+    slices, *pixels = np.unravel_index(np.flatnonzero(surface), mask.shape)
+    within = np.column_stack(pixels) @ np.array([geometry.row_step, geometry.column_step])
+    return np.asarray(np.array(geometry.corners)[slices] + within)
+
+
+def _find_percentile(points: Points, others: Points) -> float:
+    """Return the 95th percentile of the distance from each point to the nearest of the others.
+
+    The answer of an untrained network has millions of points. So one point of each cube is measured
+    first, which bounds the distances of the rest, and only those that may decide are measured too.
+    The result is exact.
+    """
+    tree = KDTree(others, leafsize=64, balanced_tree=False, compact_nodes=False)
+    distances, errors = np.zeros((2, len(points)))
+    rows = np.arange(len(points))
+    for side in CUBES_MM if len(points) > FEW_POINTS else ():
+        cubes = (points[rows] / side).astype(np.int64) @ [2**40, 2**20, 1]
+        _, first, cube = np.unique(cubes, return_index=True, return_inverse=True)
+        measured = points[rows[first]]
+        distances[rows] = tree.query(measured)[0][cube]
+        errors[rows] = np.linalg.norm(points[rows] - measured[cube], axis=1)
+        low, high = distances - errors, distances + errors
+        least, most = (
+            np.percentile(low, 95, method="lower"),
+            np.percentile(high, 95, method="higher"),
+        )
+        rows = np.flatnonzero((high >= least) & (low <= most))
+    distances[rows] = tree.query(points[rows])[0]
+    return float(np.percentile(distances, 95))
 
 
 def _mean_defined(values: Iterable[float]) -> float | None:

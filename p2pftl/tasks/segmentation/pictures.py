@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from scipy.ndimage import binary_erosion
 
 from p2pftl.atomic_write import make_private_folder
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.tasks.segmentation.metrics import compute_dice
+from p2pftl.tasks.segmentation.metrics import compute_dice, pair_masks
 from p2pftl.tasks.segmentation.patches import scale_to_window
 
 MIN_SIDE = 160  # pixels of a slice in the picture, at least
@@ -34,7 +35,8 @@ def draw_patients(cohort: VolumeCohort, answers: Sequence[Labels], path: Path) -
         answers: class of each voxel, for each volume
     """
     dice = [_compute_mean_dice(cohort, row, answer) for row, answer in enumerate(answers)]
-    order = sorted(range(len(cohort)), key=lambda row: (-dice[row], row))
+    scored = [row for row, value in enumerate(dice) if not math.isnan(value)]
+    order = sorted(scored, key=lambda row: (-dice[row], row)) or [0]
     chosen = {"best": order[0], "median": order[len(order) // 2], "worst": order[-1]}
     columns = [
         _draw_patient(cohort, row, answers[row], dice[row], f"{place} patient: contours")
@@ -51,13 +53,9 @@ def draw_patients(cohort: VolumeCohort, answers: Sequence[Labels], path: Path) -
 
 
 def _compute_mean_dice(cohort: VolumeCohort, row: int, answer: Labels) -> float:
-    mask = cohort.masks[row]
-    pairs = [
-        (mask == structure, answer == structure)
-        for structure in np.flatnonzero(cohort.contoured[row]) + 1
-    ]
-    values = [compute_dice(*pair) for pair in pairs if pair[0].any() or pair[1].any()]
-    return float(np.mean(values)) if values else 0.0
+    pairs = pair_masks(cohort.get_original(row), answer)
+    values = [compute_dice(true, predicted) for _, _, true, predicted in pairs]
+    return float(np.mean(values)) if values else math.nan
 
 
 def _draw_patient(
@@ -74,7 +72,7 @@ def _draw_patient(
     return np.vstack([
         _draw_text(caption, side),
         _draw_outlines(grey, mask[level], scale),
-        _draw_text(f"answer: Dice {dice:.2f}", side),
+        _draw_text("answer: nothing" if math.isnan(dice) else f"answer: Dice {dice:.2f}", side),
         _draw_outlines(grey, answer[level], scale),
     ])  # fmt: skip
 

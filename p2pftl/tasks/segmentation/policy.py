@@ -44,6 +44,18 @@ SEGMENTATION_METRICS = MetricSet(
             description="95th percentile of the distance between the surfaces; the diagonal of the"
             " volume for a structure that was not found",
         ),
+        Metric(
+            "lesion_sensitivity",
+            description="share of the connected parts of a structure that were found, with an IoU"
+            " of 0.1 or more; mean over the structures",
+        ),
+        Metric(
+            "false_positives",
+            "false positives per scan",
+            higher_is_better=False,
+            is_share=False,
+            description="connected parts of the answer that match none; mean over the structures",
+        ),
     )
 )
 """Metrics that `metrics.py` in this folder computes."""
@@ -189,8 +201,12 @@ class Segmentation(NetworkTask):
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort
     ) -> tuple[Any, Any]:
-        """Return the masks of the volumes, and those of the network, a list of [D, H, W] each."""
-        return list(cohort.masks), list(self._segment(network, cohort))
+        """Return the true label maps and those of the network, [D, H, W] of the original voxels."""
+        answers = list(self._segment(network, cohort))
+        return (
+            _OnDemand(lambda row: cohort.get_original(row).paint(), len(cohort)),
+            _OnDemand(lambda row: cohort.get_original(row).restore(answers[row]), len(cohort)),
+        )
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort, card: Mapping[str, Any]
@@ -210,3 +226,18 @@ class Segmentation(NetworkTask):
         from p2pftl.tasks.segmentation.sliding_window import segment_volumes
 
         return segment_volumes(network, cohort, self.window, self.context)
+
+
+@dataclass(frozen=True)
+class _OnDemand(Sequence[Any]):
+    """A sequence whose items are made when they are used, as all would not fit in memory."""
+
+    make: Callable[[int], Any]
+    length: int
+
+    def __len__(self) -> int:
+        return self.length
+
+    def __getitem__(self, index: Any) -> Any:
+        rows = range(self.length)[index]
+        return list(map(self.make, rows)) if isinstance(rows, range) else self.make(rows)

@@ -63,6 +63,8 @@ def test_the_report_shows_structures_and_patients(run: Run) -> None:
     page = (folder / "report.html").read_text()
     for text in ("Dice by structure", "HD95 in mm by structure", "In brackets", "to segment"):
         assert text in page
+    assert "Lesion sensitivity by structure" in page
+    assert "False positives per scan by structure" in page
     assert (folder / "previews" / "ct-02-found.png").is_file()
     assert read_summary(run("again", local_baseline=True))["digest"] == summary["digest"]
 
