@@ -1,0 +1,289 @@
+"""Test what becomes of odd masks: what is read, what is noted, and what is refused."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.data.volumes import case_reader
+from p2pftl.data.volumes.accounts import Fate
+from p2pftl.errors import DataError
+from p2pftl.tasks.segmentation.metrics import compute_segmentation_metrics
+from tests.data.volumes.drawn_case import (
+    Contour,
+    Layout,
+    outline,
+    outline_mask,
+    write_contours,
+    write_image,
+    write_segments,
+    write_slices,
+)
+
+SHAPE = (8, 16, 16)
+LABELS = np.zeros(SHAPE, np.uint8)
+LABELS[1:7, 2:10, 2:10] = 1
+LABELS[3:5, 4:7, 4:7] = 2
+ORGAN, LESION = LABELS > 0, LABELS == 2  # 384 and 18 voxels
+NAMES = {"organ": "organ", "lesion": "lesion"}
+NUMBERS = {"organ": "1", "lesion": "2"}
+SQUARE = (2, 6), (2, 6)
+
+
+def make_hu(seed: int = 0) -> np.ndarray:
+    return np.random.default_rng(seed).integers(-100, 100, SHAPE, np.int16)
+
+
+class Read:
+    """The notes and the volumes of a folder."""
+
+    def __init__(self, folder: Path, structures: dict[str, str], **keys: Any) -> None:
+        source = Volumes(str(folder), structures=structures, **keys)
+        self.catalogue = source.list_samples({}, 0)
+        self.cohort = source.read(self.catalogue.samples)
+
+    def note(self, fate: Fate) -> str:
+        """Return the counts in the note on a fate, "" if there is none."""
+        return "".join(note.partition(f"{fate}: ")[2] for note in self.catalogue.notes)
+
+    def size(self, number: int = 1) -> int:
+        return self.cohort.get_original(0).regions[number].size
+
+    def score(self, *answers: np.ndarray) -> dict[str, Any]:
+        return compute_segmentation_metrics(self.cohort, answers)
+
+
+def write_case(folder: Path, seed: int = 0, **masks: np.ndarray) -> None:
+    write_image(folder / str(seed) / "ct.nii.gz", make_hu(seed))
+    for name, mask in masks.items():
+        write_image(folder / str(seed) / f"{name}.nii.gz", mask + np.uint8(0))
+
+
+def write_nnunet(folder: Path, *maps: np.ndarray, **labels: int) -> None:
+    for k, labels_map in enumerate(maps):
+        write_image(folder / f"imagesTr/a{k}_0000.nii.gz", make_hu(k))
+        write_image(folder / f"labelsTr/a{k}.nii.gz", labels_map)
+    names = {"background": 0, "organ": 1, "lesion": 2} | labels
+    (folder / "dataset.json").write_text(json.dumps({"labels": names}))
+
+
+def read_contours(folder: Path, *contours: Contour) -> Read:
+    write_slices(folder / "a", make_hu())
+    write_contours(folder / "a/rs.dcm", {"lesion": contours, "organ": outline_mask(ORGAN)[:1]})
+    return Read(folder, {"lesion": "lesion", "organ": "organ"})
+
+
+def read_segments(folder: Path, mask: np.ndarray, *options: Any) -> Read:
+    series = write_slices(folder / "a", make_hu())[0].SeriesInstanceUID
+    write_segments(folder / "a/seg.dcm", series, {"lesion": mask}, *options)
+    return Read(folder, {"lesion": "lesion"})
+
+
+def test_clean_masks_give_no_note(tmp_path: Path) -> None:
+    write_case(tmp_path, labels=LABELS)
+    assert Read(tmp_path, NUMBERS).catalogue.notes == ()
+
+
+def test_a_label_map_of_nnunet_is_complete(tmp_path: Path) -> None:
+    write_nnunet(tmp_path, LABELS, np.minimum(LABELS, 1), LABELS * 0)
+    read = Read(tmp_path, {})
+    assert read.catalogue.notes == ()
+    scores = read.score(LABELS, LABELS, LABELS * 0)
+    assert scores["dice_by_patient"]["lesion"] == [1, 0, None]
+    assert scores["false_positives_by_structure"]["lesion"] == pytest.approx(1 / 3)
+    other = Read(tmp_path, NAMES | {"spleen": "spleen"})  # the data set says nothing of it
+    assert other.cohort.contoured.tolist() == [[True, True, False]] * 3
+
+
+def test_a_value_that_nnunet_does_not_list_is_refused(tmp_path: Path) -> None:
+    write_nnunet(tmp_path, LABELS, np.where(LESION, 17, LABELS))
+    with pytest.raises(DataError, match=r"E333 .*\b17\b.*dataset\.json"):
+        Read(tmp_path, {})
+    read = Read(tmp_path, {}, broken="skip")
+    assert len(read.cohort) == 1
+    assert any("17" in note for note in read.catalogue.notes)
+
+
+@pytest.mark.parametrize(("value", "dtype"), [(17, "u1"), (258, "u2"), (-1, "i2"), (70_000, "f4")])
+def test_any_value_is_a_structure_or_is_counted(tmp_path: Path, value: int, dtype: str) -> None:
+    write_case(tmp_path, labels=np.where(LESION, value, LABELS.astype(int)).astype(dtype))
+    read = Read(tmp_path, NUMBERS)
+    assert read.note(Fate.UNLISTED) == f"value {value} (18)"
+    assert any(note.startswith("E333") and "lesion" in note for note in read.catalogue.notes)
+    assert np.array_equal(Read(tmp_path, NUMBERS | {"lesion": str(value)}).cohort.masks[0], LABELS)
+
+
+def test_a_structure_that_some_masks_lack_is_noted_unless_it_is_complete(tmp_path: Path) -> None:
+    write_case(tmp_path, 0, organ=ORGAN & ~LESION, lesion=LESION)
+    write_case(tmp_path, 1, organ=ORGAN, Laesion=LESION)
+    read = Read(tmp_path, NAMES)
+    assert read.note(Fate.UNMATCHED) == "1"
+    assert read.catalogue.notes[-1].startswith("E345 1 of 2 volumes")
+    assert read.catalogue.notes[-1].endswith("lesion (1)")
+    assert "E345" not in str(Read(tmp_path, NAMES, complete=("lesion",)).catalogue.notes)
+
+
+def test_nearly_whole_labels_are_rounded(tmp_path: Path) -> None:
+    write_case(tmp_path, labels=LABELS * np.float32(0.99998) + 1e-5)
+    assert np.array_equal(Read(tmp_path, NUMBERS).cohort.masks[0], LABELS)
+
+
+@pytest.mark.parametrize(
+    "values", [LABELS * 0.7, np.where(LESION, np.nan, 1), np.arange(2048.0).reshape(SHAPE)]
+)
+def test_what_is_no_label_map_is_refused(tmp_path: Path, values: np.ndarray) -> None:
+    write_case(tmp_path, labels=values)
+    with pytest.raises(DataError, match="E330") as refused:
+        Read(tmp_path, NUMBERS)
+    assert refused.value.fix
+
+
+def test_the_file_of_a_structure_may_have_several_values(tmp_path: Path) -> None:
+    write_case(tmp_path, organ=np.where(ORGAN, LABELS, np.int16(-1)))
+    read = Read(tmp_path, {"organ": "organ"})
+    assert (read.size(), read.note(Fate.MANY_VALUES)) == (384, "organ (1)")
+    assert read.note(Fate.UNLISTED) == "value -1 (1,664)"
+
+
+def test_masks_of_one_structure_are_joined(tmp_path: Path) -> None:
+    write_case(tmp_path, organ=ORGAN, lesion=LESION)
+    read = Read(tmp_path, {"both": "organ|lesion"})
+    assert (read.size(), read.note(Fate.JOINED)) == (384, "both (1)")
+    assert read.note(Fate.REPEATED) == "both 18 of 402"
+
+
+@pytest.mark.parametrize("order", [("organ", "lesion"), ("lesion", "organ")])
+@pytest.mark.parametrize("patterns", [NAMES, {"organ": "1|2", "lesion": "2"}])
+def test_a_lesion_inside_an_organ_keeps_its_voxels(
+    tmp_path: Path, order: tuple[str, str], patterns: dict[str, str]
+) -> None:
+    masks = {"organ": ORGAN, "lesion": LESION} if patterns is NAMES else {"labels": LABELS}
+    write_case(tmp_path, 0, **masks)
+    read = Read(tmp_path, {name: patterns[name] for name in order})
+    assert read.note(Fate.COVERED) == "organ 18 of 384"
+    organ, lesion = (np.uint8(order.index(name) + 1) for name in NAMES)
+    perfect = np.where(LESION, lesion, ORGAN * organ)
+    assert np.array_equal(read.cohort.masks[0], perfect)
+    assert read.score(perfect)["dice_by_structure"] == {"organ": 1, "lesion": 1}
+    assert read.score(ORGAN * organ)["dice_by_structure"] == {"organ": 1, "lesion": 0}
+    everywhere = read.score(np.full(SHAPE, lesion))["dice_by_structure"]
+    assert everywhere["organ"] == pytest.approx(2 * 384 / (384 + 2048))
+
+
+def test_a_nodule_that_vanishes_on_the_grid_stays_in_the_score(tmp_path: Path) -> None:
+    nodule = np.zeros(SHAPE, bool)
+    nodule[0, 0, 0] = True
+    write_case(tmp_path, lesion=nodule)
+    read = Read(tmp_path, {"lesion": "lesion"}, spacing=(12, 12, 12))
+    assert (read.note(Fate.VANISHED), read.note(Fate.RESAMPLED)) == ("lesion (1)", "lesion 1 of 1")
+    scores = read.score(read.cohort.masks[0])
+    assert (scores["dice"], scores["lesion_sensitivity"]) == (0, 0)
+
+
+def test_structures_that_a_table_leaves_out_hide_no_other(tmp_path: Path) -> None:
+    write_case(tmp_path, organ=ORGAN, lesion=LESION)
+    (tmp_path / "cases.csv").write_text("image,mask,structures\n0,0,organ")
+    read = Read(tmp_path / "cases.csv", NAMES)
+    assert np.array_equal(read.cohort.masks[0], ORGAN)
+    assert read.note(Fate.UNCHECKED) == "lesion 18 of 18"
+
+
+@pytest.mark.parametrize(
+    ("contours", "size", "fate", "counts"),
+    [
+        ([outline(2, *SQUARE), outline(2, (3, 5), (3, 5))], 12, Fate.CROSSING, ""),
+        ([outline(2, *SQUARE)] * 2, 16, Fate.REPEATED, "lesion 16 of 32"),
+        ([outline(2, *SQUARE), outline(2, (4, 8), (4, 8))], 28, Fate.CROSSING, "lesion (1)"),
+        ([outline(2, s, s, "CLOSEDPLANAR_XOR") for s in ((2, 6), (4, 8))], 24, Fate.CROSSING, ""),
+        ([outline(2, *SQUARE), ("POINT", [(2, 2, 2)])], 16, Fate.NO_AREA, "lesion (1)"),
+        ([outline(2, *SQUARE), outline(3, *SQUARE, "OPEN_PLANAR")], 16, Fate.NO_AREA, "lesion (1)"),
+        ([outline(k, *SQUARE) for k in (1.5, 2.5, 3.5)], 48, Fate.BETWEEN, "lesion (3)"),
+        ([outline(k, *SQUARE) for k in (2, 2.3)], 16, Fate.REPEATED, "lesion 16 of 32"),
+        ([outline(k, *SQUARE) for k in (2, 4, 6)], 48, Fate.SPARSE, "lesion (1)"),
+        ([outline(2, (-2, 2), (14, 18))], 4, Fate.OUTSIDE, "lesion 12 of 16"),
+        ([outline(2, (3.6, 3.9), (3.6, 3.9))], 1, Fate.TINY, "lesion (1)"),
+    ],
+    ids="hole twice crossing xor point open between thinner sparse outside tiny".split(),  # noqa: SIM905
+)
+def test_contours_are_read_or_counted(
+    tmp_path: Path, contours: list[Contour], size: int, fate: Fate, counts: str
+) -> None:
+    read = read_contours(tmp_path, *contours)
+    assert (read.size(), read.note(fate)) == (size, counts)
+
+
+def test_a_region_without_a_contour_in_a_slice_is_unknown(tmp_path: Path) -> None:
+    upright = "CLOSED_PLANAR", [(1, 2, 2), (5, 2, 2), (5, 2, 6), (1, 2, 6)]
+    read = read_contours(tmp_path, upright, ("OPEN_NONPLANAR", upright[1]))
+    assert read.cohort.contoured.tolist() == [[False, True]]
+    assert read.note(Fate.NO_AREA) == "lesion (2)"
+
+
+@pytest.mark.parametrize("contour", [outline(8, *SQUARE), outline(2, (20, 24), (2, 6))])
+def test_contours_that_miss_the_volume_are_refused(tmp_path: Path, contour: Contour) -> None:
+    with pytest.raises(DataError, match="E342"):
+        read_contours(tmp_path, contour)
+
+
+def test_fractions_of_a_segment_count_from_one_half(tmp_path: Path) -> None:
+    read = read_segments(tmp_path, LABELS * 0.3, Layout(), "FRACTIONAL")
+    assert (read.size(), read.note(Fate.FAINT)) == (18, "lesion 366 of 384")
+
+
+def test_a_seg_may_be_a_label_map(tmp_path: Path) -> None:
+    read = read_segments(tmp_path, LESION, Layout(), "LABELMAP")
+    assert np.array_equal(read.cohort.masks[0], LESION)
+    assert read.catalogue.notes == ()
+
+
+def test_frames_may_be_larger_than_the_slices(tmp_path: Path) -> None:
+    read = read_segments(tmp_path, np.ones((8, 16, 20), bool))
+    assert read.note(Fate.OUTSIDE) == "lesion 512 of 2,560"
+
+
+@pytest.mark.parametrize(
+    ("slices", "spacing"), [(9, (3, 3, 3)), (8, (1.5, 3, 3)), (8, (3, 1.5, 1.5))]
+)
+def test_frames_that_miss_the_slices_are_refused(tmp_path: Path, slices: int, spacing: Any) -> None:
+    with pytest.raises(DataError, match="E342"):
+        read_segments(tmp_path, np.ones((slices, 16, 16), bool), Layout(spacing))
+
+
+def test_the_checksum_is_that_of_the_content(tmp_path: Path) -> None:
+    def find_checksum(labels: np.ndarray = LABELS, **names: int) -> str:
+        write_nnunet(tmp_path / "first", labels, **names)
+        return Read(tmp_path / "first", {}).catalogue.checksum
+
+    changed = [find_checksum(np.roll(LABELS, 1, 2)), find_checksum(organ=2, lesion=1)]
+    changed += [find_checksum(spleen=3), find_checksum(np.minimum(LABELS, 1))]
+    first = find_checksum()
+    assert len({first, *changed}) == 5
+    assert find_checksum(LABELS.astype(np.float32)) == first
+    shutil.move(tmp_path / "first", tmp_path / "moved")
+    os.utime(tmp_path / "moved/labelsTr/a0.nii.gz", (0, 0))
+    assert Read(tmp_path / "moved", {}).catalogue.checksum == first
+
+
+def test_a_case_is_decoded_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_case(tmp_path, labels=LABELS)
+    first = Read(tmp_path, NUMBERS, spacing=(6, 6, 6))
+    monkeypatch.setattr(case_reader.CaseDecoder, "decode", None)
+    again = Read(tmp_path, NUMBERS, spacing=(6, 6, 6))
+    assert again.catalogue == first.catalogue
+    assert again.score(again.cohort.masks[0]) == first.score(first.cohort.masks[0])
+
+
+def test_masks_that_change_during_a_run_are_refused(tmp_path: Path) -> None:
+    write_case(tmp_path, labels=LABELS)
+    source = Volumes(str(tmp_path), structures=NUMBERS)
+    samples = source.list_samples({}, 0).samples
+    write_case(tmp_path, labels=LABELS // 2)
+    with pytest.raises(DataError, match="E341"):
+        source.read(samples)
