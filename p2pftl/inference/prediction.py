@@ -287,7 +287,7 @@ def _segment_volumes(model: TrainedModel, path: Path, masks: Path, result: Predi
     window, spacing = tuple(images["window"]), tuple(images["spacing"])
     first, reasons = len(result.rows), []
     for volume, hu, geometry in _read_volumes(path, images, result.notes):
-        box = find_box(hu, np.broadcast_to(0, hu.shape), window[0] - window[1] / 2)
+        box = find_box(hu, window[0] - window[1] / 2)
         grid = choose_grid(geometry, box, spacing)
         voxels = resample_image(hu, geometry, grid)
         cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)

@@ -90,7 +90,7 @@ class BoxDecoder(Decoder[VolumeFiles, VolumeFacts]):
     def fit_box(self, hu: Array, geometry: Geometry) -> Array:
         """Return the box of a volume from `read_volume`."""
         black = self.window[0] - self.window[1] / 2
-        body = find_box(hu, np.broadcast_to(0, hu.shape), max(black, AIR_HU))
+        body = find_box(hu, max(black, AIR_HU))
         grid = choose_grid(geometry, body, self.spacing)
         box = np.full(self.shape, np.clip(np.floor(black), -1000, 2**15 - 1), np.int16)
         copy_centred(resample_image(hu, geometry, grid), box)

@@ -149,7 +149,7 @@ class CaseDecoder(Decoder[CaseFiles, CaseFacts]):
         geometry = volume.geometry
         found = self._read_masks(item, geometry)
         # The masks have no say in the box: `predict` has none.
-        box = find_box(hu, np.broadcast_to(0, hu.shape), self.window[0] - self.window[1] / 2)
+        box = find_box(hu, self.window[0] - self.window[1] / 2)
         grid = choose_grid(geometry, box, self.spacing)
         arrays = {f"region {name}": region.bits for name, region in found.regions.items()}
         boxes = {

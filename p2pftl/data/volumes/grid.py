@@ -73,14 +73,14 @@ def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector | No
     return Grid(tuple(shape.tolist()), tuple(map(tuple, affine.tolist())), limits)
 
 
-def find_box(volume: Array, mask: Array, lowest: float) -> tuple[slice, ...]:
-    """Return the smallest box with all voxels above `lowest` or in the mask; all if none is.
+def find_box(volume: Array, lowest: float) -> tuple[slice, ...]:
+    """Return the smallest box with all voxels above `lowest`; all if none is.
 
     It works slice by slice, so that large arrays need not be in memory.
     """
     inside = [np.zeros(size, np.bool_) for size in volume.shape]
-    for k, (image, labels) in enumerate(zip(volume, mask, strict=True)):
-        counts = (image > lowest) | (labels > 0)
+    for k, image in enumerate(volume):
+        counts = image > lowest
         inside[0][k] = counts.any()
         inside[1] |= counts.any(1)
         inside[2] |= counts.any(0)
