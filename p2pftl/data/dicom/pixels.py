@@ -12,15 +12,20 @@ from pydicom.encaps import encapsulate, get_frame
 from pydicom.pixels.decoders.base import get_decoder
 
 from p2pftl import codes
+from p2pftl.data.dicom.dicom_file import (
+    BIG_ENDIAN,
+    DEFLATED,
+    EXPLICIT_LITTLE_ENDIAN,
+    IMPLICIT_LITTLE_ENDIAN,
+)
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.slice_geometry import Turn
 from p2pftl.errors import DataError
 
-UNCOMPRESSED_SYNTAXES = frozenset(
-    {"1.2.840.10008.1.2", "1.2.840.10008.1.2.1", "1.2.840.10008.1.2.1.99", "1.2.840.10008.1.2.2"}
-)
-_BIG_ENDIAN = "1.2.840.10008.1.2.2"
+Stored = npt.NDArray[np.integer[Any]]
+
+UNCOMPRESSED_SYNTAXES = (EXPLICIT_LITTLE_ENDIAN, IMPLICIT_LITTLE_ENDIAN, DEFLATED, BIG_ENDIAN)
 _RLE = "1.2.840.10008.1.2.5"
 _JPEG_FRAMES = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC} | {0xF7}  # SOF0..SOF15 and JPEG-LS
 PADDING_HU = -1024  # for pixels without a measurement; also the lowest value of all others
@@ -73,32 +78,46 @@ def read_hounsfield(
     Raises:
         DataError: E312, E323; E332, a NotASliceError, if the slice is blank
     """
-    if header.pixel_length >= 0:
-        stored = _read_uncompressed(header, data, where)
-    else:
-        stored = _decode_compressed(header, data, where)
+    hu, padding, reasons = _rescale(header, data, where)
+    if padding is not None:
+        np.copyto(hu, PADDING_HU, where=padding)
+    lowest, highest = hu.min(), hu.max()
+    reasons += [_TOO_DENSE] * bool(highest > _USUAL_MAX_HU) + [_NO_AIR] * bool(lowest >= 0)
+    if lowest < PADDING_HU or highest > _MAX_HU:
+        np.clip(hu, PADDING_HU, _MAX_HU, out=hu)
+    return np.ascontiguousarray(header.turn.turn_image(hu)), reasons
+
+
+def _rescale(
+    header: SliceHeader, data: BinaryIO, where: str
+) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.bool_] | None, list[Reason]]:
+    """Return the HU as they are stored, the mask of known padding or None, and the reasons."""
+    read = _read_uncompressed if header.pixel_length >= 0 else _decode_compressed
+    stored = read(header, data, where)
     values = _drop_unused_bits(header, stored)
-    if values.min() == values.max():
+    highest = values.max()
+    if values.min() == highest:
         raise NotASliceError(
             codes.CONSTANT_IMAGE, "every pixel has the same value", where=where, fix="remove it"
         )
     hu = values.astype(np.float32)
-    hu *= header.slope
+    if header.slope != 1:
+        hu *= header.slope
     hu += header.intercept
     reasons = [_TURNED] if header.turn != Turn() else []
-    padding = _find_padding(header, stored)
-    if padding.any() and hu[padding].max() > PADDING_HU:  # below, all is shown alike anyway
-        reasons.append(_PADDED)
-    if hu.max() > _MAX_HU and (wrapped := (hu > _MAX_HU) & (values >= _WRAPPED) & ~padding).any():
-        reasons.append(_WRAPPED_PADDING)
-        padding |= wrapped
-    hu[padding] = PADDING_HU
-    reasons += [_TOO_DENSE] * bool(hu.max() > _USUAL_MAX_HU) + [_NO_AIR] * bool(hu.min() >= 0)
-    np.clip(hu, PADDING_HU, _MAX_HU, out=hu)
-    return np.ascontiguousarray(header.turn.turn_image(hu)), reasons
+    padding = None
+    if header.padding is not None:
+        padding = (stored >= header.padding[0]) & (stored <= header.padding[1])
+        if (padding & (hu > PADDING_HU)).any():  # below, all is shown alike anyway
+            reasons.append(_PADDED)
+    if highest >= _WRAPPED:
+        marked = np.zeros(hu.shape, np.bool_) if padding is None else padding
+        padding = marked | ((hu > _MAX_HU) & (values >= _WRAPPED))
+        reasons += [_WRAPPED_PADDING] * bool((padding != marked).any())
+    return hu, padding, reasons
 
 
-def _read_uncompressed(header: SliceHeader, data: BinaryIO, where: str) -> npt.NDArray[np.generic]:
+def _read_uncompressed(header: SliceHeader, data: BinaryIO, where: str) -> Stored:
     length = header.rows * header.columns * 2
     data.seek(header.pixel_offset + header.frame * length)
     raw = data.read(length)
@@ -109,12 +128,12 @@ def _read_uncompressed(header: SliceHeader, data: BinaryIO, where: str) -> npt.N
             where=where,
             fix="copy or export it again",
         )
-    byte_order = ">" if header.transfer_syntax == _BIG_ENDIAN else "<"
+    byte_order = ">" if header.transfer_syntax == BIG_ENDIAN else "<"
     dtype = byte_order + ("i2" if header.signed else "u2")
     return np.frombuffer(raw, dtype).reshape(header.rows, header.columns)
 
 
-def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> npt.NDArray[np.generic]:
+def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> Stored:
     data.seek(header.pixel_offset)
     stream = b""
     with suppress(Exception):
@@ -139,7 +158,7 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> npt.N
         "bits_stored": header.bits_stored,
         "pixel_keyword": "PixelData",
     }
-    pixels: npt.NDArray[np.generic] | None = None
+    pixels: Stored | None = None
     with suppress(Exception):
         decoder = get_decoder(header.transfer_syntax)
         pixels, _ = decoder.as_array(encapsulate([stream]), raw=True, index=0, **layout)
@@ -183,23 +202,11 @@ def read_stream_size(stream: bytes) -> tuple[int, int] | None:
     return None
 
 
-def _find_padding(header: SliceHeader, stored: npt.NDArray[np.generic]) -> npt.NDArray[np.bool_]:
-    """Return a mask of the pixels without a measurement."""
-    if header.padding is None:
-        return np.zeros(stored.shape, np.bool_)
-    lowest, highest = header.padding
-    values = stored.astype(np.int32)
-    return (values >= lowest) & (values <= highest)
-
-
-def _drop_unused_bits(
-    header: SliceHeader, stored: npt.NDArray[np.generic]
-) -> npt.NDArray[np.int32]:
+def _drop_unused_bits(header: SliceHeader, stored: Stored) -> Stored:
     """Clear the bits above `bits_stored`, which can contain overlays."""
-    values = stored.astype(np.int32)
-    if header.bits_stored == 16:
-        return values
-    if header.signed:
-        unused = 32 - header.bits_stored
-        return np.right_shift(np.left_shift(values, unused), unused)
-    return values & ((1 << header.bits_stored) - 1)
+    unused = 8 * stored.itemsize - header.bits_stored
+    if unused <= 0:
+        return stored
+    values: Stored = stored << unused
+    values >>= unused  # extends the sign of signed values
+    return values

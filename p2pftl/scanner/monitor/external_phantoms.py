@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes
-from p2pftl.data.dicom.slice_file import open_dicom_file
+from p2pftl.data.dicom.dicom_file import open_dicom_file
 from p2pftl.data.files import list_files
 from p2pftl.errors import DataError
 from p2pftl.scanner.monitor.phantom_reading import (

@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Any
 
 from p2pftl import codes
-from p2pftl.data.dicom.slice_file import open_dicom_file
+from p2pftl.data.dicom.dicom_file import open_dicom_file, read_dicom_header
 from p2pftl.data.files import translate_os_error
 from p2pftl.errors import CheckpointError, DataError, P2pftlError
 from p2pftl.scanner.monitor.exam_log import record_changed_exams
@@ -36,8 +36,7 @@ from p2pftl.scanner.monitor.ingest_store import (
 from p2pftl.scanner.monitor.left_out import ODD_VALUE
 from p2pftl.scanner.monitor.phantom_reading import UNJUDGED_PHANTOM, measure_received_phantom
 from p2pftl.scanner.readers import headers, rdsr
-from p2pftl.scanner.readers.dicom_header import read_dicom_header
-from p2pftl.scanner.readers.dose_page import parse_dose_page
+from p2pftl.scanner.readers.dose_page import is_dose_page, parse_dose_page
 from p2pftl.scanner.readers.headers import (
     NO_SITE_RULE,
     AcquisitionParameters,
@@ -221,15 +220,15 @@ class DicomIngest:
 
     def _read(self, file: Any, where: str) -> list[AcquisitionParameters] | rdsr.DoseReport | str:
         """Return the frames of an image, a dose report, or why the file is set aside."""
-        kind, data = read_dicom_header(file, where)
-        match kind:
+        header, salt = read_dicom_header(file, where), self.store.salt
+        match kind := header.kind:
             case "image":
-                return headers.parse_frames(data, where, self.store.salt, self._site)
+                return headers.parse_frames(header, where, salt, self._site)
             case "report":
-                return rdsr.parse_dose_report(data, where, self.store.salt, self._site)
-            case "dose page":
-                return parse_dose_page(data, self.store.salt, self._site)
-            case "foreign":
+                return rdsr.parse_dose_report(header.elements, where, salt, self._site)
+            case "screenshot" if is_dose_page(header.elements):
+                return parse_dose_page(header.elements, salt, self._site)
+            case "document" | "foreign":
                 raise DataError(
                     codes.NOT_A_CT_SLICE, "is not of a CT scanner", where=where, fix="leave it out"
                 )

@@ -17,25 +17,25 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO
-
-from pydicom.filereader import read_dataset
+from typing import Any
 
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
+from p2pftl.data.dicom.dicom_file import (
+    EXPLICIT_LITTLE_ENDIAN,
+    IMPLICIT_LITTLE_ENDIAN,
+    FileMeta,
+    read_data_set,
+)
+from p2pftl.data.dicom.elements import silence_pydicom
+from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES, DOSE_REPORT_CLASSES
 from p2pftl.data.dicom.pixels import can_decode
-from p2pftl.data.dicom.slice_file import IMPLICIT_LITTLE_ENDIAN, silence_pydicom
 from p2pftl.data.files import translate_os_error
 from p2pftl.errors import DataError, UsageError
 from p2pftl.optional import require_extra
 from p2pftl.scanner.monitor.ingest import DOSE_REPORT_WAIT_S, SERIES_QUIET_S
 from p2pftl.scanner.monitor.watch import SyncTotals, UpdateHandler, watch_folder
 from p2pftl.scanner.qa.verdicts import QaPolicy
-from p2pftl.scanner.readers.dicom_header import (
-    CT_IMAGE_CLASSES,
-    DOSE_REPORT_CLASSES,
-    SECONDARY_CAPTURE,
-)
 from p2pftl.scanner.readers.headers import NO_SITE_RULE, SitePhantomRule
 
 DEFAULT_PORT, DEFAULT_AE_TITLE = 11112, "P2PFTL"
@@ -49,9 +49,8 @@ ABORT_TIMEOUT_S = 5.0
 
 # SOP classes
 VERIFICATION = "1.2.840.10008.1.1"
-IMAGE_CLASSES = (*CT_IMAGE_CLASSES, SECONDARY_CAPTURE)  # the last for dose pages
-UNCOMPRESSED_TRANSFER_SYNTAXES = ("1.2.840.10008.1.2.1", IMPLICIT_LITTLE_ENDIAN)
-_CLASS, _INSTANCE = 0x00080016, 0x00080018
+IMAGE_CLASSES = (*CT_IMAGE_CLASSES, "1.2.840.10008.5.1.4.1.1.7")  # secondary capture: dose pages
+UNCOMPRESSED_TRANSFER_SYNTAXES = (EXPLICIT_LITTLE_ENDIAN, IMPLICIT_LITTLE_ENDIAN)
 COMPRESSED_TRANSFER_SYNTAXES = (
     "1.2.840.10008.1.2.4.70",
     "1.2.840.10008.1.2.4.57",
@@ -59,6 +58,7 @@ COMPRESSED_TRANSFER_SYNTAXES = (
     "1.2.840.10008.1.2.4.80",
     "1.2.840.10008.1.2.5",
 )
+_UIDS = ("SOPClassUID", "SOPInstanceUID")
 
 # status of a C-STORE, PS3.4 table B.2-1 and PS3.7 annex C
 SUCCESS = 0x0000
@@ -214,9 +214,12 @@ class DicomReceiver:
             return NOT_SUPPORTED
         if len(request.DataSet.getbuffer()) > self.limit:
             return OUT_OF_RESOURCES
-        implicit = str(event.context.transfer_syntax) == IMPLICIT_LITTLE_ENDIAN
-        uids = _read_sop_uids(request.DataSet, implicit)
-        if uids is None:
+        uids, syntax = ("", ""), FileMeta(str(event.context.transfer_syntax))
+        request.DataSet.seek(0)
+        with suppress(DataError):
+            found = read_data_set(request.DataSet, syntax, "", _UIDS).elements
+            uids = found.text(_UIDS[0]), found.text(_UIDS[1])
+        if not all(uids):
             return CANNOT_UNDERSTAND
         if uids != (str(request.AffectedSOPClassUID), str(request.AffectedSOPInstanceUID)):
             return MISMATCH
@@ -297,24 +300,6 @@ def _create_application_entity(
         (evt.EVT_CONN_CLOSE, receiver.on_close),
     ]
     return entity, bindings
-
-
-def _read_sop_uids(data: BinaryIO, implicit: bool) -> tuple[str, str] | None:
-    """Read (SOPClassUID, SOPInstanceUID) from an encoded data set, None if it cannot be read."""
-    data.seek(0)
-    try:
-        values = read_dataset(
-            data,
-            implicit,
-            True,
-            stop_when=lambda tag, vr, length: tag > _INSTANCE,
-            specific_tags=[_CLASS, _INSTANCE],
-        )
-        raw = [getattr(values.get_item(tag), "value", b"") for tag in (_CLASS, _INSTANCE)]
-        uids = raw[0].decode("ascii").strip(" \0"), raw[1].decode("ascii").strip(" \0")
-    except Exception:
-        return None
-    return uids if all(uids) else None
 
 
 def _start_server(entity: Any, host: str, port: int, bindings: list[Any]) -> Any:

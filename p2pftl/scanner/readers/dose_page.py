@@ -6,13 +6,12 @@ the DLP in the private element (00E1,1021). OpenREM reads the same elements (ct_
 
 from __future__ import annotations
 
-from pydicom.dataset import Dataset
-
-from p2pftl.scanner.readers.dicom_header import read_items
+from p2pftl.data.dicom.elements import Elements
 from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.headers import (
+    DEVICE_KEYWORDS,
     NUMERIC_ATTRIBUTES,
-    HeaderElements,
+    HeaderValues,
     NumericAttribute,
     SitePhantomRule,
     identify_device,
@@ -22,10 +21,9 @@ from p2pftl.scanner.readers.irradiation import IrradiationEvent, ScanMode, TubeL
 from p2pftl.scanner.readers.protocol_names import clean_body_region
 from p2pftl.scanner.readers.rdsr import DoseReport
 
-_EXPOSURES = 0x0040030E
-_DLP = NumericAttribute("DLP", 0x00E11021, "DS", 1e-4, 500_000, "mGy cm")
-_CURRENT = NumericAttribute("XRayTubeCurrentInuA", 0x00188151, "DS", 1e3, 3e6, "uA")
-_LENGTH = NumericAttribute("ScanLength", 0x00181302, "IS", 0.05, 5000, "mm")
+_DLP = NumericAttribute("DLP", 1e-4, 500_000, "mGy cm", private_tag=0x00E11021)
+_CURRENT = NumericAttribute("XRayTubeCurrentInuA", 1e3, 3e6, "uA")
+_LENGTH = NumericAttribute("ScanLength", 0.05, 5000, "mm")
 _MODES: dict[str, ScanMode] = {
     "SPIRAL": "spiral",
     "SEQUENCED": "sequenced",
@@ -35,27 +33,33 @@ _MODES: dict[str, ScanMode] = {
 }
 
 
-def parse_dose_page(data: Dataset, salt: Salt, site: SitePhantomRule) -> DoseReport:
+def is_dose_page(data: Elements) -> bool:
+    """Return whether a screenshot is a dose page."""
+    return data.text(0x00E10010) == "ELSCINT1" and "ExposureDoseSequence" in data
+
+
+def parse_dose_page(data: Elements, salt: Salt, site: SitePhantomRule) -> DoseReport:
     """Parse the header of a dose page.
 
     Args:
-        data: its elements, from `dicom_header.read_dicom_header`
         salt: key of the keyed hashes
         site: rules of the site for phantoms and protocol names
     """
-    header = HeaderElements([data])
-    study = salt.hash_text("study", header.text("study") or header.text("instance"))
-    rows = [HeaderElements([item]) for item in read_items(data, _EXPOSURES)]
+    header = HeaderValues(data)
+    study = salt.hash_text(
+        "study", header.text("StudyInstanceUID") or header.text("SOPInstanceUID")
+    )
+    rows = [HeaderValues(item) for item in data.items("ExposureDoseSequence")]
     # exposures have no UIDs here; a later page of the study repeats them in the same order
     events = tuple(
         _parse_exposure(row, header, study, salt.hash_text(study, f"page {number}"))
         for number, row in enumerate(rows)
     )
     total = header.number(_DLP)
-    model, serial, station = (header.text(name) for name in ("model", "serial", "station"))
+    model, serial, station = map(header.text, DEVICE_KEYWORDS[1:])
     return DoseReport(
         device=identify_device("PHILIPS", model, serial, station, salt),
-        instance=salt.hash_text("instance", header.text("instance") or repr(events)),
+        instance=salt.hash_text("instance", header.text("SOPInstanceUID") or repr(events)),
         study=study,
         t=header.acquisition_time(),
         events=events,
@@ -70,7 +74,7 @@ def parse_dose_page(data: Dataset, salt: Salt, site: SitePhantomRule) -> DoseRep
 
 
 def _parse_exposure(
-    row: HeaderElements, header: HeaderElements, study: str, key: str
+    row: HeaderValues, header: HeaderValues, study: str, key: str
 ) -> IrradiationEvent:
     kvp, milliseconds, ctdi = (
         row.number(NUMERIC_ATTRIBUTES[f"config.{name}"])
@@ -80,14 +84,14 @@ def _parse_exposure(
     return IrradiationEvent(
         key=key,
         study=study,
-        t=parse_dicom_datetime(row.text("acquired"), header.utc_offset()),
+        t=parse_dicom_datetime(row.text("AcquisitionDateTime"), header.utc_offset()),
         source="rdsr",
         seconds=milliseconds and milliseconds / 1000,
         loads=(TubeLoad(kvp, microamperes and microamperes / 1000),),
-        mode=_MODES.get(row.text("acquisition type")),
+        mode=_MODES.get(row.text("AcquisitionType")),
         length_mm=row.number(_LENGTH),
         ctdi=ctdi,
         dlp=row.number(_DLP),
         ctdi_phantom=row.dose_phantom(),
-        region=clean_body_region(header.text("body part")),
+        region=clean_body_region(header.text("BodyPartExamined")),
     )

@@ -6,19 +6,21 @@ named in `odd_values`. Texts are only kept if `header_text` or `protocol_names` 
 
 from __future__ import annotations
 
-import math
 import re
-import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 from itertools import zip_longest
 from typing import Any, BinaryIO
 
-from pydicom.dataset import Dataset
+from pydicom.datadict import dictionary_VR
 
 from p2pftl import codes
+from p2pftl.data.dicom.dicom_file import UNDEFINED_LENGTH, DicomHeader, read_dicom_header
+from p2pftl.data.dicom.elements import Elements, get_tag, parse_decimal
+from p2pftl.data.dicom.file_kinds import require_image
+from p2pftl.data.dicom.header_parser import read_plane
 from p2pftl.data.dicom.kernels import (
     KernelGroup,
     Vendor,
@@ -27,14 +29,6 @@ from p2pftl.data.dicom.kernels import (
     parse_vendor,
 )
 from p2pftl.errors import DataError
-from p2pftl.scanner.readers.dicom_header import (
-    decode_text,
-    read_bytes,
-    read_dicom_header,
-    read_items,
-    read_text,
-    split_frames,
-)
 from p2pftl.scanner.readers.header_text import (
     Salt,
     classify_reconstruction,
@@ -59,100 +53,46 @@ class NumericAttribute:
         high: largest valid value
         unit: unit, "" for none
         signed: whether the sign only gives a direction and is dropped
+        private_tag: tag of a private DS element, whose `keyword` is only a name
     """
 
     keyword: str
-    tag: int
-    vr: str
     low: float
     high: float
     unit: str
     signed: bool = False
+    private_tag: int = 0
+
+    @property
+    def tag(self) -> int:
+        return self.private_tag or get_tag(self.keyword)
 
 
 # path in the device state -> attribute; the limits are far outside
 # those of any scanner on the market
 NUMERIC_ATTRIBUTES = {
-    "config.kvp": NumericAttribute("KVP", 0x00180060, "DS", 20, 200, "kV"),
-    "config.ma": NumericAttribute("XRayTubeCurrent", 0x00181151, "IS", 1, 3000, "mA"),
-    "config.exposure_ms": NumericAttribute("ExposureTime", 0x00181150, "IS", 1, 600_000, "ms"),
-    "config.exposure_header": NumericAttribute("Exposure", 0x00181152, "IS", 0.01, 100_000, "mAs"),
-    "config.slice_mm": NumericAttribute("SliceThickness", 0x00180050, "DS", 0.05, 100, "mm"),
-    "config.spacing_mm": NumericAttribute(
-        "SpacingBetweenSlices", 0x00180088, "DS", 0.01, 500, "mm", signed=True
-    ),
-    "config.fov": NumericAttribute("ReconstructionDiameter", 0x00181100, "DS", 10, 2000, "mm"),
-    "config.collection_mm": NumericAttribute(
-        "DataCollectionDiameter", 0x00180090, "DS", 10, 2000, "mm"
-    ),
-    "config.pitch": NumericAttribute("SpiralPitchFactor", 0x00189311, "FD", 0.01, 10, ""),
-    "config.rotation_s": NumericAttribute("RevolutionTime", 0x00189305, "FD", 0.05, 60, "s"),
-    "config.collimation_single_mm": NumericAttribute(
-        "SingleCollimationWidth", 0x00189306, "FD", 0.05, 200, "mm"
-    ),
-    "config.collimation_mm": NumericAttribute(
-        "TotalCollimationWidth", 0x00189307, "FD", 0.05, 400, "mm"
-    ),
-    "config.table_speed": NumericAttribute(
-        "TableSpeed", 0x00189309, "FD", 0.01, 2000, "mm/s", signed=True
-    ),
-    "config.table_feed": NumericAttribute(
-        "TableFeedPerRotation", 0x00189310, "FD", 0.01, 2000, "mm", signed=True
-    ),
-    "config.ctdi_mGy": NumericAttribute("CTDIvol", 0x00189345, "FD", 0.001, 5000, "mGy"),
-    "config.wed_mm": NumericAttribute("WaterEquivalentDiameter", 0x00181271, "FD", 10, 2000, "mm"),
-    "attributes.detector.sid": NumericAttribute(
-        "DistanceSourceToPatient", 0x00181111, "DS", 100, 2000, "mm"
-    ),
-    "attributes.detector.sdd": NumericAttribute(
-        "DistanceSourceToDetector", 0x00181110, "DS", 100, 3000, "mm"
-    ),
-    "attributes.tube.power_kW": NumericAttribute(
-        "GeneratorPower", 0x00181170, "IS", 0.1, 300_000, "kW"
-    ),
+    "config.kvp": NumericAttribute("KVP", 20, 200, "kV"),
+    "config.ma": NumericAttribute("XRayTubeCurrent", 1, 3000, "mA"),
+    "config.exposure_ms": NumericAttribute("ExposureTime", 1, 600_000, "ms"),
+    "config.exposure_header": NumericAttribute("Exposure", 0.01, 100_000, "mAs"),
+    "config.slice_mm": NumericAttribute("SliceThickness", 0.05, 100, "mm"),
+    "config.spacing_mm": NumericAttribute("SpacingBetweenSlices", 0.01, 500, "mm", signed=True),
+    "config.fov": NumericAttribute("ReconstructionDiameter", 10, 2000, "mm"),
+    "config.collection_mm": NumericAttribute("DataCollectionDiameter", 10, 2000, "mm"),
+    "config.pitch": NumericAttribute("SpiralPitchFactor", 0.01, 10, ""),
+    "config.rotation_s": NumericAttribute("RevolutionTime", 0.05, 60, "s"),
+    "config.collimation_single_mm": NumericAttribute("SingleCollimationWidth", 0.05, 200, "mm"),
+    "config.collimation_mm": NumericAttribute("TotalCollimationWidth", 0.05, 400, "mm"),
+    "config.table_speed": NumericAttribute("TableSpeed", 0.01, 2000, "mm/s", signed=True),
+    "config.table_feed": NumericAttribute("TableFeedPerRotation", 0.01, 2000, "mm", signed=True),
+    "config.ctdi_mGy": NumericAttribute("CTDIvol", 0.001, 5000, "mGy"),
+    "config.wed_mm": NumericAttribute("WaterEquivalentDiameter", 10, 2000, "mm"),
+    "attributes.detector.sid": NumericAttribute("DistanceSourceToPatient", 100, 2000, "mm"),
+    "attributes.detector.sdd": NumericAttribute("DistanceSourceToDetector", 100, 3000, "mm"),
+    "attributes.tube.power_kW": NumericAttribute("GeneratorPower", 0.1, 300_000, "kW"),
 }
-_ENHANCED_CURRENT = NumericAttribute("XRayTubeCurrentInmA", 0x00189330, "FD", 1, 3000, "mA")
-_TEXTS = {
-    "instance": 0x00080018,
-    "series": 0x0020000E,
-    "study": 0x0020000D,
-    "position": 0x00200032,
-    "orientation": 0x00200037,
-    "spacing": 0x00280030,
-    "body part": 0x00180015,
-    "acquisition type": 0x00189302,
-    "frame acquired": 0x00189074,
-    "patient": 0x00100020,  # only compared with the pattern of a site, never stored
-    "protocol": 0x00181030,
-    "offset": 0x00080201,
-    "manufacturer": 0x00080070,
-    "station": 0x00081010,
-    "model": 0x00081090,
-    "serial": 0x00181000,
-    "software": 0x00181020,
-    "kernel": 0x00181210,
-    "filter": 0x00181160,
-    "focal": 0x00181190,
-    "modulation": 0x00189323,
-    "event": 0x00083010,
-    "recon": 0x00189769,
-    "options": 0x00180022,
-    "image type": 0x00080008,
-    "quality control": 0x00280300,
-    "calibrated": 0x00181200,
-    "calibrated at": 0x00181201,
-    "detector calibrated": 0x0018700C,
-    "installed": 0x00181205,
-    "made": 0x00181204,
-    "acquired": 0x0008002A,
-}
-_TIMES = (
-    (0x00080022, 0x00080032),
-    (0x00080023, 0x00080033),
-    (0x00080021, 0x00080031),
-    (0x00080020, 0x00080030),
-)
-_PHANTOM, _COLUMNS = 0x00189346, 0x00280011
+_ENHANCED_CURRENT = NumericAttribute("XRayTubeCurrentInmA", 1, 3000, "mA")
+DEVICE_KEYWORDS = ("Manufacturer", "ManufacturerModelName", "DeviceSerialNumber", "StationName")
 CTDI_PHANTOMS = {"113690": "head", "113691": "body"}
 # vendors whose ExposureTime is that of one rotation
 _ROTATION_VENDORS = frozenset({"SIEMENS", "GE", "TOSHIBA"})
@@ -267,43 +207,48 @@ def read_frames(
         site: rule by which the site marks images of phantoms
 
     Raises:
-        DataError: E319 if it is not a CT slice; others as `dicom_header.read_dicom_header`
+        DataError: E319 if it is not a CT slice; others as `read_dicom_header` and `parse_frames`
     """
-    kind, data = read_dicom_header(file, where)
-    if kind != "image":
-        raise DataError(codes.NOT_A_CT_SLICE, "is not a CT slice", where=where, fix="leave it out")
-    return parse_frames(data, where, salt, site)
+    header = read_dicom_header(file, where)
+    require_image(header.kind, where)
+    return parse_frames(header, where, salt, site)
 
 
 def parse_frames(
-    data: Dataset, where: str, salt: Salt, site: SitePhantomRule
+    header: DicomHeader, where: str, salt: Salt, site: SitePhantomRule
 ) -> list[AcquisitionParameters]:
-    """Parse each frame in the header `data`; the other arguments are as in `read_frames`.
+    """Parse each frame of an image; the other arguments are as in `read_frames`.
+
+    The pixels are not read, so images are taken that training must refuse: compressed without a
+    decoder, not in HU, with burnt-in text.
 
     Raises:
-        DataError: E311 if the image has no UIDs
+        DataError: E311 if the image has no UIDs; E312, E314 if the file is not complete
     """
-    if not all(read_text(data, _TEXTS[name]) for name in ("instance", "series")):
-        raise DataError(
-            codes.MALFORMED_HEADER,
-            "SOPInstanceUID or SeriesInstanceUID (0008,0018; 0020,000E) is missing",
-            where=where,
-            fix=_FIX,
-        )
-    return [_parse_acquisition(HeaderElements(frame), salt, site) for frame in split_frames(data)]
+    elements, pixels = header.elements, header.bulk
+    if pixels is None:
+        raise DataError(codes.NO_PIXEL_DATA, "no pixels", where=where, fix=_FIX)
+    if pixels.remaining < pixels.length != UNDEFINED_LENGTH:
+        raise DataError(codes.DAMAGED_PIXEL_DATA, "PixelData is cut short", where=where, fix=_FIX)
+    if not (elements.text("SOPInstanceUID") and elements.text("SeriesInstanceUID")):
+        problem = "SOPInstanceUID or SeriesInstanceUID (0008,0018; 0020,000E) is missing"
+        raise DataError(codes.MALFORMED_HEADER, problem, where=where, fix=_FIX)
+    frames = elements.split_frames(where)
+    return [_parse_acquisition(HeaderValues(frame), salt, site) for frame in frames]
 
 
 def _parse_values(
-    text: HeaderElements, maker: Vendor, salt: Salt, site: SitePhantomRule
+    text: HeaderValues, maker: Vendor, salt: Salt, site: SitePhantomRule
 ) -> dict[str, Any]:
     values: dict[str, Any] = {
         path: text.number(number) for path, number in NUMERIC_ATTRIBUTES.items()
     }
     values["config.ma"] = text.number(_ENHANCED_CURRENT) or values["config.ma"]
-    spacing = text.numbers("spacing", 1e-3, 100)
-    kernel = text.text("kernel").split("\\")[0]
+    spacing = text.elements.numbers("PixelSpacing", low=1e-3, high=100)
+    focal = text.elements.numbers("FocalSpots", low=0.05, high=10)
+    kernel = text.text("ConvolutionKernel").split("\\")[0]
     name, group = find_added_kernel(kernel, site.kernels) or parse_kernel(maker, kernel)
-    has_kernel = bool(text.text("kernel"))
+    has_kernel = bool(text.text("ConvolutionKernel"))
     values["attributes.tube.power_kW"] = _convert_generator_power(
         maker, values["attributes.tube.power_kW"]
     )
@@ -311,47 +256,49 @@ def _parse_values(
         "config.kernel": name if has_kernel else None,
         "config.kernel_group": group if has_kernel else None,
         "config.software": clean_software_version(
-            maker, text.text("software").split("\\")[0], salt
+            maker, text.text("SoftwareVersions").split("\\")[0], salt
         ),
-        "config.filter": clean_beam_filter(text.text("filter")),
-        "config.modulation": clean_modulation(text.text("modulation")),
-        "config.focal_mm": text.numbers("focal", 0.05, 10),
-        "config.recon": classify_reconstruction(text.text("recon"), text.text("kernel"), maker),
+        "config.filter": clean_beam_filter(text.text("FilterType")),
+        "config.modulation": clean_modulation(text.text("ExposureModulationType")),
+        "config.focal_mm": list(focal) if focal else None,
+        "config.recon": classify_reconstruction(
+            text.text("IterativeReconstructionMethod"), text.text("ConvolutionKernel"), maker
+        ),
         "config.ctdi_phantom": text.dose_phantom(),
         "config.pixel_mm": spacing[-1] if spacing else None,
-        "config.size": text.columns(),
-        "calibration.last_any": text.latest_date("calibrated", "calibrated at"),
-        "calibration.last_detector": text.latest_date("detector calibrated", ""),
-        "attributes.installed": text.latest_date("installed", ""),
-        "attributes.manufactured": text.latest_date("made", ""),
+        "config.size": text.elements.unpack("Columns", "H"),
+        "calibration.last_any": text.latest_date("DateOfLastCalibration", "TimeOfLastCalibration"),
+        "calibration.last_detector": text.latest_date("DateOfLastDetectorCalibration"),
+        "attributes.installed": text.latest_date("DateOfInstallation"),
+        "attributes.manufactured": text.latest_date("DateOfManufacture"),
     }
 
 
 def _parse_acquisition(
-    text: HeaderElements, salt: Salt, site: SitePhantomRule
+    text: HeaderValues, salt: Salt, site: SitePhantomRule
 ) -> AcquisitionParameters:
-    maker = parse_vendor(text.text("manufacturer"))
+    maker = parse_vendor(text.text("Manufacturer"))
     values = _parse_values(text, maker, salt, site)
-    kinds = text.text("image type").upper().split("\\")
-    event = text.text("event")
+    event = text.text("IrradiationEventUID")
+    model, serial, station = map(text.text, DEVICE_KEYWORDS[1:])
     return AcquisitionParameters(
-        device=identify_device(
-            maker, text.text("model"), text.text("serial"), text.text("station"), salt
+        device=identify_device(maker, model, serial, station, salt),
+        instance=salt.hash_text("instance", text.text("SOPInstanceUID")),
+        series=salt.hash_text("series", text.text("SeriesInstanceUID")),
+        study=salt.hash_text(
+            "study", text.text("StudyInstanceUID") or text.text("SeriesInstanceUID")
         ),
-        instance=salt.hash_text("instance", text.text("instance")),
-        series=salt.hash_text("series", text.text("series")),
-        study=salt.hash_text("study", text.text("study") or text.text("series")),
         event=salt.hash_text("event", event) if event else None,
         t=text.acquisition_time(),
-        z=text.slice_position(),
+        z=read_plane(text.elements)[2],
         phantom=text.is_phantom(site),
-        original="DERIVED" not in kinds and "SECONDARY" not in kinds,
+        original=not {"DERIVED", "SECONDARY"} & set(text.text("ImageType").upper().split("\\")),
         helical=_detect_helical_scan(text, values),
         values=values,
         derived=_derive_parameters(maker, values),
-        kernel_key=salt.hash_text("kernel", text.text("kernel")),
+        kernel_key=salt.hash_text("kernel", text.text("ConvolutionKernel")),
         protocol=text.protocol_name(site),
-        region=clean_body_region(text.text("body part")),
+        region=clean_body_region(text.text("BodyPartExamined")),
         odd_values=tuple(text.odd_values),
     )
 
@@ -400,8 +347,8 @@ def _convert_generator_power(maker: Vendor, value: float | None) -> float | None
     return value / 1000 if value > 300 else value
 
 
-def _detect_helical_scan(text: HeaderElements, values: Mapping[str, Any]) -> bool | None:
-    options = (text.text("acquisition type") or text.text("options")).upper()
+def _detect_helical_scan(text: HeaderValues, values: Mapping[str, Any]) -> bool | None:
+    options = (text.text("AcquisitionType") or text.text("ScanOptions")).upper()
     if options in ("SEQUENCED", "STATIONARY"):
         return False
     if "HELI" in options or "SPIRAL" in options or values["config.pitch"]:
@@ -409,22 +356,16 @@ def _detect_helical_scan(text: HeaderElements, values: Mapping[str, Any]) -> boo
     return False if "AXIAL" in options or "SEQ" in options else None
 
 
-class HeaderElements:
-    """Reader for the numbers, texts and times in the raw bytes of a header.
-
-    Args:
-        layers: data sets; an attribute is taken from the first one that has a value for it
+class HeaderValues:
+    """Interpret the elements of a header as quantities, times and names.
 
     Attributes:
         odd_values: attributes whose values `number` left out, in words
     """
 
-    def __init__(self, layers: Sequence[Dataset]) -> None:
-        self._layers = layers
+    def __init__(self, elements: Elements) -> None:
+        self.elements, self.text = elements, elements.text
         self.odd_values: list[str] = []
-
-    def text(self, name: str) -> str:
-        return self._text(_TEXTS[name])
 
     def number(self, attribute: NumericAttribute) -> float | None:
         """Return the value of a numeric attribute.
@@ -432,55 +373,31 @@ class HeaderElements:
         None if it is missing, empty, or 0, which scanners write for "unknown"; also for a value
         that no scanner can have.
         """
-        raw, order = self._raw(attribute.tag)
-        if attribute.vr == "FD":
-            value = struct.unpack(f"{order}d", raw[:8])[0] if len(raw) >= 8 else None
+        tag = attribute.tag
+        if not attribute.private_tag and dictionary_VR(tag) == "FD":
+            given, value = bool(self.elements.raw(tag)), self.elements.unpack(tag, "d")
         else:
-            raw = raw.strip(b" \0")
-            value = parse_decimal(raw.decode("latin-1").split("\\")[0])
-        if not raw or value == 0:
+            given, value = bool(self.text(tag)), parse_decimal(self.text(tag).split("\\")[0])
+        if not given or value == 0:
             return None
         value = abs(value) if value and attribute.signed else value
         if value is not None and attribute.low <= value <= attribute.high:
             return float(value)
-        tag = f"({attribute.tag >> 16:04X},{attribute.tag & 0xFFFF:04X})"
+        name = f"{attribute.keyword} ({tag >> 16:04X},{tag & 0xFFFF:04X})"
         allowed = f"{attribute.low:g}..{attribute.high:g} {attribute.unit}".rstrip()
-        self.odd_values.append(f"{attribute.keyword} {tag} is not within {allowed}")
+        self.odd_values.append(f"{name} is not within {allowed}")
         return None
-
-    def numbers(self, name: str, low: float, high: float) -> list[float] | None:
-        """Return a list of numbers, None if one is no number or outside low..high."""
-        numbers = [parse_decimal(part) for part in self.text(name).split("\\")]
-        valid = [number for number in numbers if number is not None and low <= number <= high]
-        return valid if len(valid) == len(numbers) else None
-
-    def columns(self) -> int | None:
-        raw, order = self._raw(_COLUMNS)
-        return struct.unpack(f"{order}H", raw)[0] if len(raw) == 2 else None
-
-    def slice_position(self) -> float | None:
-        """Return the position along the slice normal, mm, None if unknown."""
-        cosines = self.numbers("orientation", -1.01, 1.01) or []
-        corner = self.numbers("position", -1e5, 1e5) or []
-        if (len(cosines), len(corner)) != (6, 3):
-            return None
-        a, b, c, d, e, f = cosines
-        normal = (b * f - c * e, c * d - a * f, a * e - b * d)
-        if abs(math.hypot(*normal) - 1) > 0.02:
-            return None
-        return sum(n * p for n, p in zip(normal, corner, strict=True))
 
     def protocol_name(self, site: SitePhantomRule) -> str:
         """Return ProtocolName without patient data, "" if there is none."""
-        name = decode_text(self.text("protocol"), self._layers[-1])
-        return clean_protocol_name(name, site.shown_protocols)
+        return clean_protocol_name(self.text("ProtocolName"), site.shown_protocols)
 
     def utc_offset(self) -> timedelta:
-        return _parse_utc_offset(self.text("offset"))
+        return _parse_utc_offset(self.text("TimezoneOffsetFromUTC"))
 
     def content_time(self) -> float | None:
         """Return the time when the content of the file was made, POSIX seconds, None if missing."""
-        date, time = map(self._text, _TIMES[1])
+        date, time = self.text("ContentDate"), self.text("ContentTime")
         return _combine_date_and_time(date, time, self.utc_offset())
 
     def acquisition_time(self) -> float | None:
@@ -489,19 +406,21 @@ class HeaderElements:
         It is taken from the first of six attributes that has a date and a time.
         """
         zone = self.utc_offset()
-        t = parse_dicom_datetime(self.text("frame acquired") or self.text("acquired"), zone)
-        for date, time in _TIMES:
+        t = parse_dicom_datetime(
+            self.text("FrameAcquisitionDateTime") or self.text("AcquisitionDateTime"), zone
+        )
+        for name in ("Acquisition", "Content", "Series", "Study"):
             if t is not None:
                 break
-            t = _combine_date_and_time(self._text(date), self._text(time), zone)
+            t = _combine_date_and_time(self.text(f"{name}Date"), self.text(f"{name}Time"), zone)
         return t
 
-    def latest_date(self, date: str, time: str) -> float | None:
+    def latest_date(self, date: str, time: str = "") -> float | None:
         """Return the latest of several dates, POSIX seconds, None if missing.
 
         Args:
-            date: name of the attribute with the dates
-            time: name of the attribute with their times, "" for none; midnight without a time
+            date: keyword of the attribute with the dates
+            time: keyword of the attribute with their times, "" for none; midnight without a time
         """
         dates, times = self.text(date).split("\\"), self.text(time).split("\\") if time else []
         zone = self.utc_offset()
@@ -513,32 +432,14 @@ class HeaderElements:
 
     def is_phantom(self, site: SitePhantomRule) -> bool:
         """Return whether this is an image of a phantom."""
-        return self.text("quality control") in ("YES", "BOTH") or site.matches(
-            self.text("patient"), self.text("protocol")
+        return self.text("QualityControlImage") in ("YES", "BOTH") or site.matches(
+            self.text("PatientID"), self.text("ProtocolName")
         )
 
     def dose_phantom(self) -> str | None:
         """Return the phantom that CTDIvol refers to: code 113690 head, 113691 body."""
-        items = [item for layer in self._layers for item in read_items(layer, _PHANTOM)]
-        return CTDI_PHANTOMS.get(read_text(items[0], 0x00080100)) if items else None
-
-    def _text(self, tag: int) -> str:
-        return self._raw(tag)[0].decode("latin-1").strip(" \0")
-
-    def _raw(self, tag: int) -> tuple[bytes, str]:
-        """Return the bytes of an element and their order, < or > as for `struct`."""
-        for layer in self._layers:
-            if value := read_bytes(layer, tag):
-                return value, "<" if getattr(layer.get_item(tag), "is_little_endian", True) else ">"
-        return b"", "<"
-
-
-def parse_decimal(text: str) -> float | None:
-    """Parse a DS or IS value, None if it is invalid."""
-    text = text.strip(" \0")
-    # float() alone would also accept "1_0" and "infinity"
-    valid = re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", text, re.ASCII)
-    return float(text) if valid else None
+        items = self.elements.items("CTDIPhantomTypeCodeSequence")
+        return CTDI_PHANTOMS.get(items[0].text("CodeValue")) if items else None
 
 
 def parse_dicom_datetime(stamp: str, zone: timedelta = timedelta()) -> float | None:

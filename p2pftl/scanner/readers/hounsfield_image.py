@@ -35,7 +35,6 @@ def measure_frames(
         DataError: E31x to E33x if no slice can be read and measured; E338 if the pixels are not
             square, of unknown size or too few
     """
-    file.seek(0)
     headers, data = parse_headers(file, where)
     results, problems = [], []
     for header, frame in zip(headers, frames, strict=False):

@@ -15,20 +15,18 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any
 
-from pydicom.dataset import Dataset
-
 from p2pftl import codes
+from p2pftl.data.dicom.elements import Elements, parse_decimal
 from p2pftl.data.dicom.kernels import parse_vendor
 from p2pftl.errors import DataError
-from p2pftl.scanner.readers.dicom_header import decode_text, read_bytes, read_items, read_text
 from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.headers import (
     CTDI_PHANTOMS,
+    DEVICE_KEYWORDS,
     DeviceIdentity,
-    HeaderElements,
+    HeaderValues,
     SitePhantomRule,
     identify_device,
-    parse_decimal,
     parse_dicom_datetime,
 )
 from p2pftl.scanner.readers.irradiation import IrradiationEvent, ScanMode, TubeLoad
@@ -41,11 +39,6 @@ _ROOT, _EVENT, _ACCUMULATED, _SOURCE = "113701", "113819", "113811", "113831"
 _EVENT_UID, _STARTED, _FIRST, _TYPE = "113769", "111526", "113809", "113820"
 _PROTOCOL, _REGION, _CTDI_PHANTOM = "125203", "123014", "113835"
 _OBSERVER = ("121014", "121015", "121016", "121013")  # manufacturer, model, serial number, name
-# tags
-_TEXT, _MEANING = 0x0040A160, 0x00080104
-_CONTENT, _NAME, _CODED = 0x0040A730, 0x0040A043, 0x0040A168
-_MEASURED, _UNITS, _NUMERIC = 0x0040A300, 0x004008EA, 0x0040A30A
-_CODE, _SCHEME, _UID, _STAMP = 0x00080100, 0x00080102, 0x0040A124, 0x0040A120
 
 _MODES: dict[str, ScanMode] = {
     "P5-08001": "spiral",
@@ -154,11 +147,10 @@ class DoseReport:
         return max(0, (self.expected_events or 0) - len(self.events))
 
 
-def parse_dose_report(data: Dataset, where: str, salt: Salt, site: SitePhantomRule) -> DoseReport:
+def parse_dose_report(data: Elements, where: str, salt: Salt, site: SitePhantomRule) -> DoseReport:
     """Parse a structured report.
 
     Args:
-        data: its elements, from `dicom_header.read_dicom_header`
         where: name of the file for error messages
         salt: key of the keyed hashes
         site: rules of the site for phantoms and protocol names
@@ -166,15 +158,17 @@ def parse_dose_report(data: Dataset, where: str, salt: Salt, site: SitePhantomRu
     Raises:
         DataError: E319 if it is not a CT dose report, E324 if it is too large
     """
-    header = HeaderElements([data])
-    context = _ReportContext(data, where, header.utc_offset(), site, set())
+    header = HeaderValues(data)
+    context = _ReportContext(where, header.utc_offset(), site, set())
     root = ContentItem(data, context)
     items = list(root.iterate_descendants()) if root.code == _ROOT else []
     if not any(item.code in (_EVENT, _ACCUMULATED) for item in items):
         raise DataError(
             codes.NOT_A_CT_SLICE, "is not a dose report of CT", where=where, fix="leave it out"
         )
-    study = salt.hash_text("study", header.text("study") or header.text("instance"))
+    study = salt.hash_text(
+        "study", header.text("StudyInstanceUID") or header.text("SOPInstanceUID")
+    )
     start = root.find_datetime(_FIRST)
     event_items = [item for item in items if item.code == _EVENT]
     t = header.acquisition_time() if start is None else start
@@ -185,10 +179,10 @@ def parse_dose_report(data: Dataset, where: str, salt: Salt, site: SitePhantomRu
         )
     )
     expected, total = root.find_number(EVENT_COUNT), root.find_number(TOTAL_DLP)
-    names = [item.find_text(_PROTOCOL, _TEXT) for item in event_items]
+    names = [item.find_text(_PROTOCOL) for item in event_items]
     return DoseReport(
         device=_identify_scanner(header, root, salt),
-        instance=salt.hash_text("instance", header.text("instance") or repr(events)),
+        instance=salt.hash_text("instance", header.text("SOPInstanceUID") or repr(events)),
         study=study,
         t=t,
         events=events,
@@ -203,15 +197,15 @@ def parse_dose_report(data: Dataset, where: str, salt: Salt, site: SitePhantomRu
 
 def _name_events(items: Sequence[ContentItem], report: str) -> list[str]:
     """Return the UID of each event; `report` and its number if it has no UID of its own."""
-    uids = [item.find_text(_EVENT_UID, _UID) for item in items]
+    uids = [item.find_text(_EVENT_UID, "UID") for item in items]
     counts = Counter(uids)
     return [uid if uid and counts[uid] == 1 else f"{report} {n}" for n, uid in enumerate(uids)]
 
 
-def _identify_scanner(header: HeaderElements, root: ContentItem, salt: Salt) -> DeviceIdentity:
+def _identify_scanner(header: HeaderValues, root: ContentItem, salt: Salt) -> DeviceIdentity:
     """Identify the scanner by the header, or by the device observer if other software wrote it."""
-    texts = [header.text(name) for name in ("manufacturer", "model", "serial", "station")]
-    observer = [root.find_text(code, _TEXT) for code in _OBSERVER]
+    texts = [header.text(name) for name in DEVICE_KEYWORDS]
+    observer = [root.find_text(code) for code in _OBSERVER]
     if parse_vendor(texts[0]) == "OTHER" and parse_vendor(observer[0]) != "OTHER":
         texts = observer
     maker, model, serial, station = texts
@@ -229,7 +223,7 @@ def _parse_irradiation_event(
         start: time for an event that has none, POSIX seconds
     """
     t = item.find_datetime(_STARTED)
-    mode = _MODES.get(item.find_code(_TYPE, _CODE))
+    mode = _MODES.get(item.find_code(_TYPE))
     sources = [child for child in item.descendants if child.code == _SOURCE] or [item]
     loads = tuple(
         TubeLoad(
@@ -253,9 +247,9 @@ def _parse_irradiation_event(
         ctdi=item.find_number(CTDI),
         dlp=item.find_number(DLP),
         ssde=item.find_number(SSDE),
-        ctdi_phantom=CTDI_PHANTOMS.get(item.find_code(_CTDI_PHANTOM, _CODE)),
+        ctdi_phantom=CTDI_PHANTOMS.get(item.find_code(_CTDI_PHANTOM)),
         protocol=item.find_protocol_name(),
-        region=clean_body_region(item.find_code(_REGION, _MEANING)),
+        region=clean_body_region(item.find_code(_REGION, "CodeMeaning")),
     )
 
 
@@ -263,7 +257,6 @@ def _parse_irradiation_event(
 class _ReportContext:
     """What all items of one report share; `odd_values` collects what they leave out."""
 
-    root: Dataset
     where: str
     zone: timedelta
     site: SitePhantomRule
@@ -273,10 +266,13 @@ class _ReportContext:
 class ContentItem:
     """One content item of a structured report."""
 
-    def __init__(self, data: Dataset, context: _ReportContext) -> None:
+    def __init__(self, data: Elements, context: _ReportContext) -> None:
         self._data, self._context = data, context
-        is_dicom_code = _read_code(data, _NAME, _SCHEME) in ("DCM", "")
-        self.code = _read_code(data, _NAME, _CODE) if is_dicom_code else ""
+        is_dicom_code = _read_code(data, "ConceptNameCodeSequence", "CodingSchemeDesignator") in (
+            "DCM",
+            "",
+        )
+        self.code = _read_code(data, "ConceptNameCodeSequence") if is_dicom_code else ""
 
     @cached_property
     def descendants(self) -> list[ContentItem]:
@@ -305,33 +301,36 @@ class ContentItem:
             fix="export the report again",
         )
 
-    def find_text(self, code: str, tag: int) -> str:
+    def find_text(self, code: str, keyword: str = "TextValue") -> str:
         """Return an element of the outermost item with a concept name, "" if there is none."""
-        return next((read_text(data, tag) for data in self._find(code)), "")
+        return next((data.text(keyword) for data in self._find(code)), "")
 
-    def find_code(self, code: str, tag: int) -> str:
-        """Return the value or meaning (`tag`) of a CODE item, "" if missing."""
-        return next((_read_code(data, _CODED, tag) for data in self._find(code)), "")
+    def find_code(self, code: str, keyword: str = "CodeValue") -> str:
+        """Return the value or meaning (`keyword`) of a CODE item, "" if missing."""
+        return next(
+            (_read_code(data, "ConceptCodeSequence", keyword) for data in self._find(code)), ""
+        )
 
     def find_protocol_name(self) -> str:
         """Return the Acquisition Protocol without patient data, "" if missing."""
-        name = decode_text(self.find_text(_PROTOCOL, _TEXT), self._context.root)
+        name = self.find_text(_PROTOCOL)
         return clean_protocol_name(name, self._context.site.shown_protocols)
 
     def find_datetime(self, code: str) -> float | None:
         """Return the value of a DATETIME item, POSIX seconds, None if missing."""
-        return parse_dicom_datetime(self.find_text(code, _STAMP), self._context.zone)
+        return parse_dicom_datetime(self.find_text(code, "DateTime"), self._context.zone)
 
     def find_number(self, quantity: DoseQuantity) -> float | None:
         """Return the value of a NUM item; None if it is missing or 0, or if it is left out."""
-        values = next(
-            filter(None, (read_items(d, _MEASURED) for d in self._find(quantity.code))), ()
-        )
-        text = read_text(values[0], _NUMERIC).split("\\")[0] if values else ""
+        found = (data.items("MeasuredValueSequence") for data in self._find(quantity.code))
+        values = next((items for items in found if items), [])
+        text = values[0].text("NumericValue").split("\\")[0] if values else ""
         value = parse_decimal(text)
         if not text or value == 0:
             return None
-        factor = quantity.units.get(re.sub(r"[ .*-]", "", _read_code(values[0], _UNITS, _CODE)))
+        factor = quantity.units.get(
+            re.sub(r"[ .*-]", "", _read_code(values[0], "MeasurementUnitsCodeSequence"))
+        )
         if factor and value and quantity.low <= value * factor <= quantity.high:
             return value * factor
         unit = "" if quantity.units is _ONE else next(iter(quantity.units))
@@ -340,16 +339,16 @@ class ContentItem:
         self._context.odd_values.add(f"{quantity.name} ({quantity.code}, DCM) {fault}")
         return None
 
-    def _read_children(self) -> Sequence[Dataset]:
-        children = read_items(self._data, _CONTENT)
-        if not children and read_bytes(self._data, _CONTENT):
+    def _read_children(self) -> Sequence[Elements]:
+        children = self._data.items("ContentSequence")
+        if not children and self._data.raw("ContentSequence"):
             self._context.odd_values.add("a damaged ContentSequence (0040,A730)")
         return children
 
-    def _find(self, code: str) -> Iterator[Dataset]:
+    def _find(self, code: str) -> Iterator[Elements]:
         return (item._data for item in self.descendants if item.code == code)
 
 
-def _read_code(data: Dataset, sequence: int, tag: int) -> str:
+def _read_code(data: Elements, sequence: str, keyword: str = "CodeValue") -> str:
     """Return an element of the code in a code sequence, "" if it is missing."""
-    return next((read_text(code, tag) for code in read_items(data, sequence)), "")
+    return next((code.text(keyword) for code in data.items(sequence)), "")

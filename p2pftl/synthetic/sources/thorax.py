@@ -136,7 +136,7 @@ class SyntheticCT(DataSource):
             DataError: E3xx
         """
         from p2pftl.data.dicom.pixels import read_hounsfield
-        from p2pftl.data.dicom.slice_file import open_dicom_file, parse_header
+        from p2pftl.data.dicom.slice_file import open_slices
 
         pixels = np.empty((len(samples), self.size, self.size), np.int16)
         sides: list[float] = []
@@ -149,8 +149,7 @@ class SyntheticCT(DataSource):
                     where=where,
                     fix="call prepare() first",
                 )
-            with open_dicom_file(Path(sample.file), where) as file:
-                header, data = parse_header(file, where)
+            with open_slices(Path(sample.file), where) as ((header, *_), data):
                 hu, _ = read_hounsfield(header, data, where)
             sides += header.spacing or ()
             if hu.shape != pixels.shape[1:]:

@@ -17,7 +17,7 @@ from pydicom.uid import JPEG2000Lossless, RLELossless
 
 from p2pftl.data.dicom.kernels import parse_kernel, parse_vendor
 from p2pftl.data.dicom.pixels import read_hounsfield, read_stream_size
-from p2pftl.data.dicom.slice_file import open_dicom_file, parse_header, read_header
+from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import find_boxed_slices
 from p2pftl.data.files import resize_to_square
@@ -50,10 +50,13 @@ needs_real = pytest.mark.skipif(
 
 
 def read(path: Path) -> tuple[SliceHeader, np.ndarray, list[Reason]]:
-    with open_dicom_file(path, "here") as file:
-        header, data = parse_header(file, "here")
+    with open_slices(path, "here") as ((header,), data):
         hu, strange = read_hounsfield(header, data, "here")
     return header, hu, strange
+
+
+def read_header(path: Path) -> SliceHeader:
+    return read(path)[0]
 
 
 def catch_dicom_error(
@@ -396,7 +399,7 @@ def deep(sound: dict[int, Element]) -> bytes:
 
 
 def long_header(sound: dict[int, Element]) -> bytes:
-    return encode(sound | {0x00100020: ("UN", b"A" * (3 * 2**20))})
+    return encode(sound | {0x00100020: ("UN", b"A" * (17 * 2**20))})
 
 
 def inflating(sound: dict[int, Element]) -> bytes:
@@ -448,7 +451,7 @@ BAD: dict[str, tuple[str, Callable[[dict[int, Element]], bytes]]] = {
     "D25 deflate bomb": ("E323", inflating),
     "D25 broken deflate": ("E311", lambda sound: encode(sound, DEFLATED)[:330] + b"\xff" * 90),
     "D26 1500 nested sequences": ("E324", deep),
-    "D26 3 MB of header": ("E311", long_header),
+    "D26 17 MB of header": ("E311", long_header),
     "D28 burnt-in text": ("E326", having(_00280301=("CS", text("YES")))),
 }
 

@@ -1,0 +1,199 @@
+"""Values of DICOM elements, parsed from their raw bytes.
+
+pydicom's own conversions put header text, which can identify a patient, into exceptions and
+warnings. It is used here only to open sequences and to decode character sets, in silence.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import struct
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from pydicom.charset import convert_encodings, decode_bytes
+from pydicom.datadict import keyword_dict
+from pydicom.dataelem import convert_raw_data_element
+from pydicom.dataset import Dataset
+
+from p2pftl import codes
+from p2pftl.errors import DataError
+
+Key = str | int
+"""The keyword of an element, such as "Modality", or the tag of a private one."""
+
+_FUNCTIONAL_GROUPS = (
+    "CTAcquisitionDetailsSequence",
+    "CTAcquisitionTypeSequence",
+    "CTExposureSequence",
+    "CTGeometrySequence",
+    "CTImageFrameTypeSequence",
+    "CTReconstructionSequence",
+    "CTTableDynamicsSequence",
+    "CTXRayDetailsSequence",
+    "ContrastBolusUsageSequence",
+    "FrameContentSequence",
+    "IrradiationEventIdentificationSequence",
+    "PixelMeasuresSequence",
+    "PixelValueTransformationSequence",
+    "PlaneOrientationSequence",
+    "PlanePositionSequence",
+    "UnassignedSharedConvertedAttributesSequence",
+    "UnassignedPerFrameConvertedAttributesSequence",
+)
+
+
+@contextmanager
+def silence_pydicom() -> Iterator[None]:
+    """Silence pydicom's warnings and log messages inside the context: they quote header values."""
+    loggers = [logging.getLogger(name) for name in ("pydicom", "pylibjpeg")]
+    previous = [(logger.propagate, logger.handlers[:]) for logger in loggers]
+    for logger in loggers:
+        logger.propagate, logger.handlers = False, [logging.NullHandler()]
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            yield
+    finally:
+        for logger, (propagate, handlers) in zip(loggers, previous, strict=True):
+            logger.propagate, logger.handlers = propagate, handlers
+
+
+def get_tag(key: Key) -> int:
+    """Return the tag of an element; a misspelt keyword raises a KeyError."""
+    return keyword_dict[key] if isinstance(key, str) else key
+
+
+def parse_decimal(text: str) -> float | None:
+    """Parse one DS or IS value, None if it is not a finite number."""
+    try:
+        number = float(text.strip(" \0"))
+    except ValueError:
+        return None
+    # float() also accepts "1_0", "infinity" and the digits of other scripts
+    return number if math.isfinite(number) and text.isascii() and "_" not in text else None
+
+
+def make_header_error(where: str, failure: BaseException | None = None) -> DataError:
+    """Return E311 or E324 for what pydicom has raised, without its text."""
+    code, problem = codes.MALFORMED_HEADER, "the header is cut short or not well formed"
+    # pydicom turns a RecursionError into an OSError if the stack ends at the tag of an item
+    if failure and RecursionError in (type(failure), type(failure.__context__)):
+        code, problem = codes.SEQUENCES_TOO_DEEP, "sequences are nested too deeply"
+    return DataError(code, problem, where=where, fix="copy or export the file again")
+
+
+class Elements:
+    """The elements of a data set, or of an item of a sequence.
+
+    Args:
+        found: tag -> element as pydicom found it
+        parent: the elements whose character set applies if these name none
+    """
+
+    def __init__(self, found: dict[int, Any], parent: Elements | None = None) -> None:
+        self._found = found
+        self._items: dict[int, list[Elements]] = {}
+        self._charset: bytes = self.raw("SpecificCharacterSet")
+        if parent is not None and not self._charset:
+            self._charset = parent._charset
+
+    @classmethod
+    def from_dataset(cls, dataset: Dataset, parent: Elements | None = None) -> Elements:
+        """Wrap a data set that pydicom has read, and of which no value was looked up yet."""
+        return cls({int(tag): element for tag, element in dataset.items()}, parent)
+
+    def __len__(self) -> int:
+        return len(self._found)
+
+    def __contains__(self, key: Key) -> bool:
+        return get_tag(key) in self._found
+
+    def raw(self, key: Key) -> bytes:
+        """Return the bytes of an element, b"" if it is missing."""
+        value = getattr(self._found.get(get_tag(key)), "value", None)
+        return value if isinstance(value, bytes) else b""
+
+    def text(self, key: Key) -> str:
+        """Return the text of an element without filling, "" if it is missing."""
+        raw = self.raw(key).strip(b" \0")
+        if b"\x1b" not in raw:
+            try:  # UTF-8 is often written without being declared; little else is valid UTF-8
+                return raw.decode()
+            except UnicodeDecodeError:
+                pass
+        with suppress(Exception), silence_pydicom():
+            names = [name.strip(" \0") for name in self._charset.decode().split("\\")]
+            text = decode_bytes(raw, convert_encodings(names), set())
+            if "\ufffd" not in text:  # else two different ids could become one
+                return str(text)
+        return raw.decode("latin-1")
+
+    def numbers(
+        self, key: Key, count: int = 0, low: float = -math.inf, high: float = math.inf
+    ) -> tuple[float, ...] | None:
+        """Return the values of a DS or IS element; None unless all are numbers within low..high.
+
+        Args:
+            count: number of values that it must have, 0 for any
+        """
+        parts = self.text(key).split("\\", count or -1)
+        numbers = tuple(n for n in map(parse_decimal, parts) if n is not None and low <= n <= high)
+        return numbers if len(numbers) == len(parts) and count in (0, len(parts)) else None
+
+    def unpack(self, key: Key, layout: str) -> Any:
+        """Return the first value of a binary element, None if it is missing or malformed.
+
+        Args:
+            layout: format character of `struct`: H for US, h for SS, d for FD
+        """
+        raw = self.raw(key)
+        if not raw or len(raw) % struct.calcsize(layout):
+            return None
+        order = "<" if self._found[get_tag(key)].is_little_endian else ">"
+        return struct.unpack_from(order + layout, raw)[0]
+
+    def items(self, key: Key) -> list[Elements]:
+        """Return the items of a sequence; none if it is missing, or damaged (then it has `raw`)."""
+        with suppress(Exception):
+            return self._open_sequence(get_tag(key))
+        return []
+
+    def split_frames(self, where: str) -> list[Elements]:
+        """Return the elements of each frame of an image; a classic image has one.
+
+        An element stands in the frame's own functional groups, in the shared ones, or in the data
+        set itself (PS3.3 C.7.6.16); the first of these that has a value counts.
+
+        Raises:
+            DataError: E311 or E324 if a functional group is damaged
+        """
+        try:
+            shared = self
+            for groups in self._open_sequence(get_tag("SharedFunctionalGroupsSequence")):
+                shared = shared._add_groups(groups)
+            frames = self._open_sequence(get_tag("PerFrameFunctionalGroupsSequence"))
+            return [shared._add_groups(groups) for groups in frames] or [shared]
+        except Exception as failure:
+            error = make_header_error(where, failure)
+        raise error
+
+    def _add_groups(self, groups: Elements) -> Elements:
+        found = dict(self._found)
+        for keyword in reversed(_FUNCTIONAL_GROUPS):
+            # with two X-ray sources the first item is that of the first source
+            for item in groups._open_sequence(get_tag(keyword))[:1]:
+                found |= {tag: element for tag, element in item._found.items() if element.value}
+        return Elements(found, self)
+
+    def _open_sequence(self, tag: int) -> list[Elements]:
+        if (element := self._found.get(tag)) is None:
+            return []
+        if tag not in self._items:
+            with silence_pydicom():
+                sequence = convert_raw_data_element(element) if element.is_raw else element
+            self._items[tag] = [Elements.from_dataset(item, self) for item in sequence.value]
+        return self._items[tag]

@@ -1,0 +1,67 @@
+"""Tell CT slices from the other files that a scanner or PACS writes."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal
+
+from p2pftl.data.dicom.elements import Elements
+from p2pftl.data.findings import make_not_a_slice_error
+
+Kind = Literal["image", "report", "document", "scout", "screenshot", "index", "foreign"]
+
+CT_STORAGE = "1.2.840.10008.5.1.4.1.1.2"
+CT_IMAGE_CLASSES = (CT_STORAGE, f"{CT_STORAGE}.1", f"{CT_STORAGE}.2")  # enhanced, legacy converted
+# X-ray radiation dose SR; enhanced SR (GE) and comprehensive SR, which may hold the same
+DOSE_REPORT_CLASSES = tuple(f"1.2.840.10008.5.1.4.1.1.88.{end}" for end in (67, 22, 33))
+_OTHER_CLASSES: dict[str, Kind] = {
+    r"1\.2\.840\.10008\.1\.3\.10": "index",
+    r"1\.2\.840\.10008\.5\.1\.4\.1\.1\.7(\.\d)?": "screenshot",
+    r"1\.2\.840\.10008\.5\.1\.4\.1\.1\.(88|104)\.\d+": "document",
+}
+# values of ImageType (0008,0008) that vendors give to such images, though their class is CT
+_SCOUT_TYPE = re.compile(r"LOCALIZER|SCOUT|TOPOGRAM")
+_SCREENSHOT_TYPE = re.compile(r"SCREEN SAVE|DOSE[ _-]?(INFO|REPORT)|CT_SOM\d PROT")
+_NAMES: dict[Kind, str] = {
+    "report": "dose reports and other documents",
+    "document": "dose reports and other documents",
+    "scout": "scouts",
+    "screenshot": "dose pictures and other screen captures",
+    "index": "indexes of a CD (DICOMDIR)",
+    "foreign": "other modalities and objects",
+}
+
+
+def classify_sop_class(uid: str) -> Kind:
+    """Return what a file of this SOP class is; one without a class may be an image."""
+    if uid in ("", *CT_IMAGE_CLASSES):
+        return "image"
+    if uid in DOSE_REPORT_CLASSES:
+        return "report"
+    return next(
+        (kind for uids, kind in _OTHER_CLASSES.items() if re.fullmatch(uids, uid)), "foreign"
+    )
+
+
+def classify_elements(elements: Elements) -> Kind:
+    """Return what a file, or one of its frames, is."""
+    kind, image_type = classify_sop_class(elements.text("SOPClassUID")), read_image_type(elements)
+    if kind in ("report", "document"):
+        return kind
+    if elements.text("Modality") != "CT":
+        return "foreign"
+    if any(map(_SCREENSHOT_TYPE.fullmatch, image_type)):
+        return "screenshot"
+    return "scout" if kind == "image" and any(map(_SCOUT_TYPE.fullmatch, image_type)) else kind
+
+
+def read_image_type(elements: Elements) -> set[str]:
+    """Return the values of FrameType, or else of ImageType, in capitals."""
+    values = elements.text("FrameType") or elements.text("ImageType")
+    return {value.strip() for value in values.upper().split("\\")}
+
+
+def require_image(kind: Kind, where: str) -> None:
+    """Raise E319, a NotASliceError that names the kind, unless it is "image"."""
+    if kind != "image":
+        raise make_not_a_slice_error(_NAMES[kind], where)

@@ -1,0 +1,51 @@
+"""Read chosen elements of any DICOM file, without pydicom's conversions."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from pydicom.dataset import Dataset, FileMetaDataset
+
+from p2pftl.data.dicom.dicom_file import HEADER_CAP, read_elements
+from p2pftl.errors import DataError
+from tests.data.ct_file import BIG_ENDIAN, DEFLATED, EXPLICIT, IMPLICIT, elements, text, write
+
+
+@pytest.mark.parametrize("syntax", [EXPLICIT, IMPLICIT, BIG_ENDIAN, DEFLATED])
+def test_only_the_chosen_elements_are_read(tmp_path: Path, syntax: str) -> None:
+    path = write(tmp_path / "a", elements(), syntax)
+    found = read_elements(path, "here", "Modality", "Rows", "PixelSpacing")
+    assert (found.text("Modality"), found.unpack("Rows", "H")) == ("CT", 32)
+    assert found.numbers("PixelSpacing", 2) == (0.7, 0.7)
+    assert "PatientID" not in found
+    with pytest.raises(KeyError):
+        found.text("Modalty")
+
+
+def test_the_names_in_a_structure_set_are_read_without_its_contours(tmp_path: Path) -> None:
+    region, contour, data = Dataset(), Dataset(), Dataset()
+    region.ROIName, contour.EncapsulatedDocument = "Печень", bytes(HEADER_CAP)
+    data.SpecificCharacterSet, data.Modality = "ISO_IR 144", "RTSTRUCT"
+    data.StructureSetROISequence, data.ROIContourSequence = [region], [contour]
+    data["ROIContourSequence"].is_undefined_length = True
+    data.file_meta = FileMetaDataset()
+    data.save_as(tmp_path / "a", implicit_vr=True)
+    found = read_elements(tmp_path / "a", "here", "Modality", "StructureSetROISequence")
+    assert [item.text("ROIName") for item in found.items("StructureSetROISequence")] == ["Печень"]
+    with pytest.raises(DataError, match="E311"):
+        read_elements(tmp_path / "a", "here")
+
+
+@pytest.mark.parametrize("value", ["", "1", "1\\2\\3", "1\\x", "1\\1_0", "1\\inf", "1\\1e999"])
+def test_what_is_not_two_finite_numbers_is_none(tmp_path: Path, value: str) -> None:
+    path = write(tmp_path / "a", elements() | {0x00280030: ("DS", text(value))})
+    assert read_elements(path, "here").numbers("PixelSpacing", 2) is None
+
+
+def test_ids_that_contradict_their_character_set_stay_different(tmp_path: Path) -> None:
+    found = []
+    for name in ("Müller", "Möller"):
+        tags = {0x00080005: ("CS", b"ISO_IR 192"), 0x00100020: ("LO", name.encode("latin-1"))}
+        found.append(read_elements(write(tmp_path / "a", tags), "here").text("PatientID"))
+    assert found == ["Müller", "Möller"]
