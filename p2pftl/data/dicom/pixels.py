@@ -29,6 +29,7 @@ UNCOMPRESSED_SYNTAXES = (EXPLICIT_LITTLE_ENDIAN, IMPLICIT_LITTLE_ENDIAN, DEFLATE
 _RLE = "1.2.840.10008.1.2.5"
 _JPEG_FRAMES = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC} | {0xF7}  # SOF0..SOF15 and JPEG-LS
 PADDING_HU = -1024  # for pixels without a measurement; also the lowest value of all others
+_HIGHEST_AIR_HU = -900.0
 _USUAL_MAX_HU = 8192.0
 _MAX_HU = 32767.0  # of int16
 _WRAPPED = 2**16 - 4096  # from here on, unsigned values are what -4096..-1 look like
@@ -86,6 +87,20 @@ def read_hounsfield(
     if lowest < PADDING_HU or highest > _MAX_HU:
         np.clip(hu, PADDING_HU, _MAX_HU, out=hu)
     return np.ascontiguousarray(header.turn.turn_image(hu)), reasons
+
+
+def read_marked_hounsfield(
+    header: SliceHeader, data: BinaryIO, where: str
+) -> npt.NDArray[np.float32]:
+    """Read a slice for measuring: as `read_hounsfield`, but not clipped, and NaN for padding.
+
+    Padding that is not marked, or is marked with a value that the noise of air takes too, stays:
+    `padding.find_padding` knows it by its shape.
+    """
+    hu, padding, _ = _rescale(header, data, where)
+    if padding is not None:
+        hu[padding & ((hu < PADDING_HU) | (hu > _HIGHEST_AIR_HU))] = np.nan
+    return header.turn.turn_image(hu)
 
 
 def _rescale(

@@ -14,7 +14,7 @@ import numpy.typing as npt
 from scipy import ndimage
 
 from p2pftl import codes
-from p2pftl.data.dicom.pixels import PADDING_HU
+from p2pftl.data.dicom.padding import find_padding
 from p2pftl.errors import DataError
 
 Pixels = npt.NDArray[np.float64]
@@ -81,25 +81,6 @@ def find_phantom(hu: npt.ArrayLike, pixel_mm: float) -> PhantomView:
     ray = np.rint(np.arctan2(down, right) * RAYS / (2 * math.pi)).astype(np.int64) % RAYS
     position = PhantomPosition(float(circle[0]), float(circle[1]), float(circle[2] * pixel_mm))
     return PhantomView(image, pixel_mm, position, np.hypot(down, right) * pixel_mm, free[ray])
-
-
-def find_padding(image: Pixels) -> Mask:
-    """Return the pixels without a measurement, whether or not the header names their value.
-
-    They are the areas of the lowest value that reach the border, and the corners outside the
-    reconstruction circle if these have one single value.
-    """
-    lowest = image <= PADDING_HU
-    # noise of air reaches the lowest value too, but not in whole patches
-    patches = ndimage.binary_opening(np.pad(lowest, 2, mode="edge"), np.ones((5, 5)))[2:-2, 2:-2]
-    labels, _ = ndimage.label(patches)
-    border = np.concatenate([labels[0], labels[-1], labels[:, 0], labels[:, -1]])
-    padding = np.isin(labels, border[border > 0])
-    y, x = np.ogrid[: image.shape[0], : image.shape[1]]
-    beyond = np.hypot(y - y.mean(), x - x.mean()) - max(image.shape) / 2
-    if np.ptp(image[beyond > 1]) == 0:
-        padding |= (beyond > -2) & (image == image[0, 0])
-    return np.asarray(ndimage.binary_dilation(padding, iterations=2))  # its edge is ragged
 
 
 def make_phantom_error(reason: str) -> DataError:

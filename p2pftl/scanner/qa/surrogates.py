@@ -15,6 +15,8 @@ import numpy.typing as npt
 from annotated_types import Gt
 from scipy import ndimage
 
+from p2pftl.data.dicom.padding import find_padding
+
 BODY_HU = -400.0
 FAT_HU = (-160.0, -50.0)
 AORTA_MM, AORTA_HU = (14.0, 36.0), (0.0, 100.0)
@@ -55,15 +57,17 @@ def measure_surrogates(hu: npt.ArrayLike, pixel_mm: float) -> SurrogateReading:
     """Measure one axial slice of the trunk of a supine patient.
 
     Args:
-        hu: image [n, n], HU
+        hu: image [n, n], HU; padding (see `find_padding`) counts as neither air nor tissue
         pixel_mm: pixel size, mm
     """
-    image = np.asarray(hu, dtype=np.float64)
+    image = np.array(hu, dtype=np.float64)
+    padding = find_padding(image)
+    image[padding] = -1000  # outside the range of every tissue
     body = _segment_body(image)
     if body is None:
         return SurrogateReading(None, None, None)
     return SurrogateReading(
-        _measure_outside_air(image, body, pixel_mm),
+        _measure_outside_air(np.where(padding, np.nan, image), body, pixel_mm),
         _measure_fat(image, body, pixel_mm),
         _measure_aorta(image, body, pixel_mm),
     )
@@ -104,9 +108,7 @@ def _measure_outside_air(
     """Return the median of the air at least 10 mm outside the body."""
     outside = image[~ndimage.binary_dilation(body, iterations=max(1, round(10 / pixel_mm)))]
     air = outside[(outside < -900) & (outside > -1100)]
-    if len(air) < MIN_TISSUE_PIXELS or np.ptp(air) == 0:  # padding has a single value
-        return None
-    return float(np.median(air))
+    return float(np.median(air)) if len(air) >= MIN_TISSUE_PIXELS else None
 
 
 def _measure_fat(

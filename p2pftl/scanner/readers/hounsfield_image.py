@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes
-from p2pftl.data.dicom.pixels import read_hounsfield
+from p2pftl.data.dicom.pixels import read_marked_hounsfield
 from p2pftl.data.dicom.slice_file import parse_headers
 from p2pftl.errors import DataError
 from p2pftl.scanner.readers.headers import AcquisitionParameters
@@ -29,7 +29,8 @@ def measure_frames(
 
     Args:
         where: name of the file for error messages
-        measure: called with an image [n, m] in HU, its pixel size in mm and its header values
+        measure: called with an image [n, m] in HU (NaN for marked padding), its pixel size in mm
+            and its header values
 
     Raises:
         DataError: E31x to E33x if no slice can be read and measured; E338 if the pixels are not
@@ -48,9 +49,8 @@ def measure_frames(
             )
             raise DataError(codes.UNKNOWN_PHANTOM, problem, where=where)
         try:
-            results.append(
-                measure(read_hounsfield(header, data, where)[0], header.spacing[0], frame)
-            )
+            hu = read_marked_hounsfield(header, data, where)
+            results.append(measure(hu, header.spacing[0], frame))
         except DataError as error:
             problems.append(error)
     if not results:

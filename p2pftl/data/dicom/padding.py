@@ -1,0 +1,34 @@
+"""Find the pixels of a CT image that hold no measurement, whether or not its header marks them."""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+from scipy import ndimage
+
+UNMEASURED_HU = -2000.0  # vendors pad with -2000, -2048 or -3024; noise does not get there
+_PATCH = 5  # pixels per side; noise reaches any value, but not in whole patches
+
+
+def find_padding(hu: npt.NDArray[np.floating]) -> npt.NDArray[np.bool_]:
+    """Return the padding of an image [n, m] in HU, widened by two pixels as its edge is ragged.
+
+    Padding is what is NaN (see `read_marked_hounsfield`) or at most UNMEASURED_HU, and every area
+    of one single value that reaches the border: the outside of a reconstruction circle of any size
+    and place, and air that is clipped at the lowest value throughout.
+    """
+    padding = ~(hu > UNMEASURED_HU)
+    corners = hu[[0, 0, -1, -1], [0, -1, 0, -1]]
+    for value in {*corners[corners > UNMEASURED_HU], hu[~padding].min(initial=np.inf)}:
+        padding |= _find_outer_patches(hu == value)
+    return np.asarray(ndimage.binary_dilation(padding, iterations=2))
+
+
+def _find_outer_patches(mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+    """Return the patches of `mask` that reach the border, with the slivers in which they end."""
+    labels, _ = ndimage.label(ndimage.grey_opening(mask, _PATCH, mode="nearest"))
+    border = np.concatenate([labels[0], labels[-1], labels[:, 0], labels[:, -1]])
+    patches = np.isin(labels, border[border > 0])
+    rim = np.ones_like(mask)
+    rim[_PATCH:-_PATCH, _PATCH:-_PATCH] = False
+    return np.asarray(ndimage.binary_propagation(patches, mask=patches | (mask & rim)))
