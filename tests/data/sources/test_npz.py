@@ -87,6 +87,56 @@ def test_grey_and_colour_become_grey_of_the_size_wanted(tmp_path: Path, channels
     assert cohort.pixels.dtype == np.uint8
 
 
+def test_volumes_keep_their_slices_and_are_resized_within_them(tmp_path: Path) -> None:
+    volumes = make_generator(5, "volumes").integers(0, 256, (4, 9, 16, 16), dtype=np.uint8)
+    path = archive(tmp_path / "a.npz", {"train_images": volumes, "train_labels": [0, 1, 0, 1]})
+    source = Npz(path, size=16, slices=9)
+    samples = source.list_samples({}, 0).samples
+    np.testing.assert_array_equal(source.read(samples[::-1]).pixels, volumes[::-1])
+    larger = replace(source, size=32).read(samples).pixels
+    assert larger.shape == (4, 9, 32, 32)
+    np.testing.assert_allclose(larger.mean((2, 3)), volumes.mean((2, 3)), atol=0.5)
+    for slices in (None, 16):
+        error = catch_archive_error(
+            lambda n=slices: Npz(path, slices=n).list_samples({}, 0), "E331"
+        )
+        assert "slices: 9" in error.fix
+
+
+def test_columns_of_labels_become_targets(tmp_path: Path) -> None:
+    labels = np.arange(24).reshape(12, 2) % 3 // 2
+    arrays = {"train_images": sound()["train_images"], "train_labels": labels}
+    source = Npz(archive(tmp_path / "a.npz", arrays), targets=("a", "b"))
+    catalogue = source.list_samples({}, 0)
+    assert catalogue.classes == ("a", "b")
+    np.testing.assert_array_equal(source.read(catalogue.samples).targets, labels)
+    for wrong in (labels * 2, labels[:, :1]):
+        archive(tmp_path / "a.npz", arrays, train_labels=wrong)
+        catch_archive_error(lambda: source.list_samples({}, 0), "E333")
+
+
+def test_the_checksum_follows_pixels_and_labels_but_not_the_file(tmp_path: Path) -> None:
+    def compute(name: str, **changes: Any) -> str:
+        return Npz(archive(tmp_path / name, sound(), **changes)).list_samples({}, 0).checksum
+
+    images = sound()["test_images"]
+    images[5, 15, 15] ^= 1
+    first = compute("a.npz")
+    assert first == compute("b.npz")
+    assert first != compute("a.npz", test_images=images)
+    assert first != compute("a.npz", val_labels=np.ones(4, np.uint8))
+
+
+def test_an_archive_is_inflated_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    source = Npz(archive(tmp_path / "a.npz", sound()), size=16)
+    catalogue = source.list_samples({}, 0)
+    monkeypatch.delattr(zipfile, "ZipFile")
+    assert source.list_samples({}, 0) == catalogue
+    np.testing.assert_array_equal(
+        source.read(catalogue.samples[:12]).pixels, sound()["train_images"]
+    )
+
+
 def test_classes_may_be_named(tmp_path: Path) -> None:
     path = archive(tmp_path / "a.npz", sound())
     assert Npz(path, classes=("x", "y", "z", "never")).list_samples({}, 0).classes == (
@@ -106,6 +156,7 @@ BAD: dict[str, tuple[str, dict[str, Any]]] = {
     "D35 labels that are text": ("E333", {"train_labels": np.array(["a"] * 12)}),
     "D35 labels that are fractions": ("E333", {"train_labels": np.full(12, 0.5)}),
     "D35 negative label": ("E333", {"train_labels": np.arange(12) - 1}),
+    "a label of a trillion": ("E333", {"train_labels": np.arange(12) * 10**12}),
     "D02 one class": (
         "E302",
         {
