@@ -515,6 +515,7 @@ _DATA_PHRASES = {
     "dicom": "CT series in DICOM",
     "images": "images",
     "npz": "images",
+    "medmnist": "images of MedMNIST",
 }
 _PARTNER_PHRASES = {
     "all": "all neighbours",

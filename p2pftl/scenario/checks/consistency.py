@@ -43,7 +43,7 @@ from p2pftl.world.device_incidents import (
 from p2pftl.world.incidents import DeviceFault
 from p2pftl.world.timeline import check_incidents
 
-_GREY_DATA = ("images", "npz", "coco_boxes")
+_GREY_DATA = ("images", "npz", "medmnist", "coco_boxes")
 _TORCHVISION_WEIGHTS = (
     "DEFAULT",
     "IMAGENET1K_V1",

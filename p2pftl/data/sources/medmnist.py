@@ -1,0 +1,164 @@
+"""The public MedMNIST data sets by name (data source `medmnist`; Yang et al. 2023)."""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import runpy
+import tempfile
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal
+
+from annotated_types import Interval
+
+from p2pftl import codes
+from p2pftl.data.archives import open_file
+from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
+from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
+from p2pftl.data.findings import Finding
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.sources.npz import MEMBER_CAP, Npz
+from p2pftl.errors import DataError, ScenarioError, suggest_name
+from p2pftl.optional import require_extra
+
+_SUFFIXES = {28: "", 64: "_64", 128: "_128", 224: "_224"}  # of file names and keys, by resolution
+_NO_PATIENTS = Finding(
+    codes.PATIENT_IDENTITY,
+    "MedMNIST has no patient ids: its own split is kept, but one patient can be with several twins",
+)
+
+
+@dataclass(frozen=True)
+class MedMnist(DataSource):
+    """A MedMNIST data set with its own split; downloaded once, unless the file is in `folder`.
+
+    Attributes:
+        name: the data set, such as organamnist or nodulemnist3d
+        size: side of the images in pixels
+        resolution: side of the images in the file, for volumes also their slices; null: the largest
+            up to `size`
+        folder: where the file is or will be; null: ~/.medmnist, as for the package medmnist
+        targets: not a key of the file
+    """
+
+    name: str
+    size: Annotated[int, Interval(ge=16, le=1024)] = 28
+    resolution: Literal[28, 64, 128, 224] | None = None
+    folder: str | None = None
+    targets: tuple[str, ...] = field(default=(), metadata={"key": False})
+
+    def __post_init__(self) -> None:
+        """Check name and resolution, without looking at any file.
+
+        Raises:
+            DataError: E344 if the package is missing
+            ScenarioError: E118
+        """
+        known = _read_package_info()["INFO"]
+        if self.name not in known:
+            problem, fix = f"MedMNIST has no {self.name}", suggest_name(self.name.lower(), known)
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, where="data.name", fix=fix)
+        if self.resolution not in (None, *self._resolutions):
+            problem = f"{self.name} has no resolution {self.resolution}"
+            fix = f"allowed: {', '.join(map(str, self._resolutions))}"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, where="data.resolution", fix=fix)
+        is_multilabel = "multi-label" in self._info["task"]
+        object.__setattr__(self, "targets", self._labels if is_multilabel else ())
+
+    @property
+    def volume_slices(self) -> int:
+        return self._side if self._info["python_class"].endswith("3D") else 0
+
+    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+        """Download the file if it is missing, check its MD5, and list its samples.
+
+        Raises:
+            DataError: E301 if it cannot be downloaded, E330 if it is another file; those of `Npz`
+        """
+        archive = self._archive
+        path, suffix = Path(archive.path), _SUFFIXES[self._side]
+        url, expected = self._info[f"url{suffix}"], self._info[f"MD5{suffix}"]
+        fix = f"download {url} and save it as {path}"
+        if not path.exists() and not self._download(path):
+            problem = f"{path.name} is not there and cannot be downloaded"
+            raise DataError(codes.DATA_NOT_FOUND, problem, where="data.name", fix=fix)
+        (found,) = archive.open_cache().index(_Md5Decoder(), [ListedFile(path, str(path))])
+        if isinstance(found, DataError):
+            raise found
+        if found != expected:
+            problem = f"{path.name} has the MD5 {found}, not {expected}"
+            raise DataError(codes.UNREADABLE_IMAGE, problem, where="data.name", fix=fix)
+        catalogue = archive.list_samples(scanners, seed)
+        return replace(catalogue, notes=(*catalogue.notes, str(_NO_PATIENTS)))
+
+    def read(self, samples: Sequence[Sample]) -> Cohort:
+        """Read pixels as `Npz.read` does."""
+        return self._archive.read(samples)
+
+    def _download(self, path: Path) -> bool:
+        """Let the package fetch the file, and return whether it has; nothing half is left."""
+        dataset = getattr(importlib.import_module("medmnist"), self._info["python_class"])
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(prefix=".unfinished-", dir=path.parent) as root:
+                dataset("val", download=True, root=root, size=self._side)  # the smallest part
+                Path(root, path.name).replace(path)
+        except (OSError, RuntimeError) as failure:
+            if not isinstance(failure.__context__, Exception | None):  # it catches Ctrl-C too
+                raise failure.__context__ from None
+            return False
+        return True
+
+    @property
+    def _info(self) -> Mapping[str, Any]:
+        info: Mapping[str, Any] = _read_package_info()["INFO"][self.name]
+        return info
+
+    @property
+    def _labels(self) -> tuple[str, ...]:
+        names = self._info["label"]
+        return tuple(names[str(number)] for number in range(len(names)))
+
+    @property
+    def _resolutions(self) -> list[int]:
+        return [side for side, suffix in _SUFFIXES.items() if f"MD5{suffix}" in self._info]
+
+    @property
+    def _side(self) -> int:
+        fitting = (side for side in self._resolutions if side <= self.size)
+        return self.resolution or max(fitting, default=min(_SUFFIXES))
+
+    @property
+    def _archive(self) -> Npz:
+        folder = Path(self.folder or _read_package_info()["DEFAULT_ROOT"] or "~/.medmnist")
+        path = folder.expanduser() / f"{self.name}{_SUFFIXES[self._side]}.npz"
+        classes = None if self.targets else self._labels
+        return Npz(str(path), self.size, classes, self.targets, self.volume_slices or None)
+
+
+@dataclass(frozen=True)
+class _Md5Decoder(FileDecoder[str]):
+    """Compute the MD5 of a file, which the cache keeps until the file changes."""
+
+    task: ClassVar[str] = "checksums"
+
+    def decode(self, item: ListedFile) -> Decoded[str]:
+        with open_file(item.path, item.where, MEMBER_CAP) as file:
+            checksum = hashlib.md5(usedforsecurity=False)
+            while piece := file.read(2**20):
+                checksum.update(piece)
+        return Decoded(checksum.hexdigest())
+
+
+@cache
+def _read_package_info() -> Mapping[str, Any]:
+    """Return the names in `medmnist.info`, without importing the package, which imports torch."""
+    require_extra("medmnist", "data: medmnist", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
+    spec: Any = find_spec("medmnist")
+    with warnings.catch_warnings(action="ignore"):  # if it cannot create its default folder
+        return runpy.run_path(str(Path(spec.origin).with_name("info.py")))
