@@ -49,15 +49,6 @@ class Scanner:
     reference_mm: Annotated[float, Interval(ge=100, le=500)] = 240.0
     kernels: Mapping[str, Kernel] = field(default_factory=dict, hash=False, metadata={"key": False})
 
-    @classmethod
-    def from_json(cls, values: Mapping[str, Any]) -> Scanner:
-        """Return the scanner of `dataclasses.asdict`, after that went through JSON."""
-        kernels = {
-            name: Kernel(kernel["group"], tuple(map(tuple, kernel["mtf"])))
-            for name, kernel in values["kernels"].items()
-        }
-        return cls(**{**values, "kernels": kernels})
-
     @property
     def kernel_group(self) -> BuiltInKernel:
         """The built-in kernel that is most like `kernel`."""

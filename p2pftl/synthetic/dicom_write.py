@@ -10,7 +10,7 @@ from __future__ import annotations
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 import numpy.typing as npt
@@ -142,7 +142,7 @@ def make_uid(*names: str | int) -> UID:
 
 
 def write_slice(
-    path: Path,
+    path: Path | BinaryIO,
     image: npt.NDArray[Any],
     scanner: Scanner,
     study: DicomStudy,

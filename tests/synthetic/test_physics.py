@@ -1,8 +1,7 @@
 """Pitch, modulation, tube voltage and added kernels, each against a published value."""
 
-import json
 import math
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 import numpy as np
 import pydicom
@@ -152,11 +151,10 @@ def test_two_points_of_an_mtf_give_the_noise_of_the_kernel(mtf, noise, nps_f):
     assert compute_mean_nps_frequency(mtf) == pytest.approx(nps_f, abs=0.02)
 
 
-def test_an_added_kernel_shapes_images_and_their_cache_and_reaches_other_processes():
+def test_an_added_kernel_shapes_images_and_their_cache():
     scanner, water = Scanner(kernel="Body42", kernels=KERNELS), draw_water(200, 200)
     soft, standard = (measure_noise(water, Scanner(kernel=name)) for name in ("soft", "standard"))
     assert 1.05 * soft < measure_noise(water, scanner) < 0.95 * standard
     renamed = replace(scanner, kernels={"Body42": Kernel("standard")})
     assert measure_noise(water, renamed) == standard
     assert renamed.cache_key != scanner.cache_key
-    assert Scanner.from_json(json.loads(json.dumps(asdict(scanner)))) == scanner

@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -36,7 +36,7 @@ _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM
 
 def map_in_processes(
     function: Callable[[Item], Result], items: Sequence[Item], batch: int = 1
-) -> Iterator[Result]:
+) -> Generator[Result]:
     """Yield the result for each item, in order. Closing the iterator ends the processes.
 
     Each process has one thread, so that an item gives the same bytes on any number of cores.

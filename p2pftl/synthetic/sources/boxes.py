@@ -1,41 +1,33 @@
-"""Synthetic lesions with exact boxes, in CT or chest radiographs (data source `synthetic_boxes`).
-
-This module also runs as a separate process with one thread, which renders the patients that it
-reads from standard input. So the images of a patient are always the same.
-"""
+"""Synthetic lesions with exact boxes, in CT or radiographs (data source `synthetic_boxes`)."""
 
 from __future__ import annotations
 
-import io
-import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
-from zipfile import BadZipFile
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
 from annotated_types import Interval
 
-from p2pftl import codes
-from p2pftl.atomic_write import write_atomically
-from p2pftl.cache_folder import get_cache_folder
 from p2pftl.data.boxes import BoxCohort, Boxes, find_bounding_slices, label_images, project_boxes
 from p2pftl.data.cohort import Catalogue, DataSource, ProgressCallback, Sample, Shard
 from p2pftl.data.scanner import Scanner
-from p2pftl.errors import DataError
 from p2pftl.rng import derive_seed, make_generator
-from p2pftl.synthetic.sources.case_rendering import render_cases, serve_cases
 from p2pftl.synthetic.sources.names import RANDOM_KEY, UNRENDERED
+from p2pftl.synthetic.sources.phantom_cache import (
+    Case,
+    StoredCase,
+    assign_scanners,
+    load_case,
+    map_shards,
+    prepare_cases,
+)
 from p2pftl.synthetic.sources.thorax import (
     TASK_CLASSES,
     SyntheticTask,
-    assign_scanners,
     choose_pathology,
     draw_labels,
-    map_shards,
 )
 
 if TYPE_CHECKING:
@@ -103,15 +95,13 @@ class SyntheticBoxes(DataSource):
         Each patient is imaged by the scanner of its twin.
 
         Raises:
-            DataError: E307 if the cache cannot be written
-            UsageError: E610 if a rendering process dies
+            P2pftlError: as `prepare_cases`
         """
-        folder = get_cache_folder(self.cache) / "boxes"
         cases = {
             key: self.build_case(sample, scanner, seed)
             for key, (sample, scanner) in assign_scanners(shards, scanners).items()
         }
-        files = render_cases("p2pftl.synthetic.sources.boxes", cases, folder, progress)
+        files = prepare_cases(cases, self.cache, progress)
         return map_shards(shards, lambda key, sample: replace(sample, file=str(files[key])))
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
@@ -125,20 +115,11 @@ class SyntheticBoxes(DataSource):
         )
         boxes, kinds, sides = [], [], []
         for row, sample in enumerate(samples):
-            where = f"synthetic CT cache: image {row + 1} of the {len(samples)} asked for"
-            if sample.file.startswith(UNRENDERED):
-                raise DataError(
-                    codes.DATA_NOT_FOUND,
-                    "does not exist yet",
-                    where=where,
-                    fix="call prepare() first",
-                )
-            pixels[row], image_boxes, side = _read_cached_image(
-                Path(sample.file), sample.index, where
-            )
-            boxes.append(image_boxes)
-            kinds.append(np.full(len(image_boxes), sample.label, np.int64))
-            sides.append(side)
+            stored = load_case(sample.file)
+            pixels[row] = stored.arrays["pixels"][sample.index]
+            boxes.append(np.array(stored.facts["boxes"][sample.index]))
+            kinds.append(np.full(len(boxes[-1]), sample.label, np.int64))
+            sides.append(stored.facts["pixel_mm"])
         return BoxCohort(
             pixels,
             label_images(kinds),
@@ -169,7 +150,7 @@ class SyntheticBoxes(DataSource):
 
 
 @dataclass(frozen=True)
-class SyntheticCase:
+class SyntheticCase(Case):
     """Description of one patient's images from one scanner.
 
     Attributes:
@@ -189,19 +170,14 @@ class SyntheticCase:
     scanner: Scanner
 
     @property
-    def cache_file_name(self) -> str:
-        """File name in the cache: a hash of everything that changes the images."""
-        name = derive_seed(
-            self.seed,
-            VERSION,
-            self.pathology,
-            self.view,
-            self.size,
-            self.images,
-            *self.scanner.cache_key,
-            bits=128,
-        )
-        return f"{name:032x}.npz"
+    def cache_name(self) -> str:
+        keys = self.pathology, self.view, self.size, self.images, *self.scanner.cache_key
+        return f"{derive_seed(self.seed, VERSION, *keys, bits=128):032x}"
+
+    def render(self) -> StoredCase:
+        images = render_case(self)
+        facts = {"boxes": images.boxes, "pixel_mm": float(images.pixel_mm)}
+        return StoredCase(facts, {"pixels": images.pixels})
 
 
 @dataclass(frozen=True)
@@ -283,44 +259,3 @@ def _compute_air_photons(case: SyntheticCase, patient: SyntheticPatient) -> floa
     per_mm2 = float(np.interp(case.scanner.kvp, TUBE_KV, PHOTONS)) / 100 / TUBE_DISTANCE_M**2
     per_mm = per_mm2 * TUBE_MAS * case.scanner.dose * patient.pixel_mm
     return per_mm * patient.build.lung_mm / case.size
-
-
-def _read_cached_image(
-    path: Path, index: int, where: str
-) -> tuple[npt.NDArray[np.int16], Boxes, float]:
-    """Return (pixels, boxes, side of a pixel in mm) of one image."""
-    with (
-        suppress(OSError, KeyError, ValueError, IndexError, BadZipFile),
-        path.open("rb") as file,
-        np.load(file, allow_pickle=False) as arrays,
-    ):
-        boxes = arrays["boxes"][arrays["rows"] == index]
-        return arrays["pixels"][index], boxes, float(arrays["pixel_mm"])
-    raise DataError(
-        codes.UNREADABLE_IMAGE,
-        "cannot be read",
-        where=where,
-        fix="delete the cache folder and run again",
-    )
-
-
-def _render_to_file(path: Path, case: dict[str, Any]) -> None:
-    scanner = Scanner.from_json(case.pop("scanner"))
-    _write_case(path, render_case(SyntheticCase(**case, scanner=scanner)))
-
-
-def _write_case(path: Path, images: CaseImages) -> None:
-    rows = np.repeat(np.arange(len(images.boxes)), [len(boxes) for boxes in images.boxes])
-    file = io.BytesIO()
-    np.savez(
-        file,
-        pixels=images.pixels,
-        boxes=np.concatenate(images.boxes),
-        rows=rows,
-        pixel_mm=np.float64(images.pixel_mm),
-    )
-    write_atomically(path, file.getbuffer())
-
-
-if __name__ == "__main__":
-    serve_cases(sys.stdin, sys.stdout, _render_to_file)

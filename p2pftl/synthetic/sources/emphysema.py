@@ -17,7 +17,8 @@ from p2pftl.data.cohort import (
     stack_targets,
 )
 from p2pftl.data.scanner import Scanner
-from p2pftl.synthetic.sources.thorax import SyntheticCT, SyntheticTask, map_shards
+from p2pftl.synthetic.sources.phantom_cache import map_shards
+from p2pftl.synthetic.sources.thorax import SyntheticCT, SyntheticTask
 
 if TYPE_CHECKING:
     from p2pftl.synthetic.anatomy.lesions import Pathology
@@ -60,8 +61,7 @@ class SyntheticEmphysema(SyntheticCT):
         """Create the series that the cache does not have yet, and measure each slice.
 
         Raises:
-            DataError: E307 if the cache cannot be written
-            ScenarioError: E118 if a scanner is outside the range of the model
+            P2pftlError: as `prepare_cases`
         """
         from p2pftl.data.emphysema import compute_emphysema_index  # here, as it takes scipy
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from pathlib import Path
 from typing import Annotated, Literal
 
 import numpy as np
@@ -23,15 +22,9 @@ from p2pftl.data.cohort import (
     stack_targets,
 )
 from p2pftl.data.scanner import Scanner
-from p2pftl.data.volumes.cohort import StructureMask, Volume
 from p2pftl.synthetic.anatomy.outlines import STRUCTURES
-from p2pftl.synthetic.sources.volumes import (
-    FOV_MM,
-    LesionKind,
-    SyntheticVolumes,
-    decode_contours,
-    read_cached_volume,
-)
+from p2pftl.synthetic.sources.phantom_cache import load_case
+from p2pftl.synthetic.sources.volumes import FOV_MM, LesionKind, SyntheticVolumes, decode_contours
 
 Target = Literal["lungs", "lesions", "heart", "liver", "spleen", "affected_lung"]
 AFFECTED_LUNG = "affected_lung"
@@ -85,8 +78,7 @@ class SyntheticSlices(DataSource):
         """Create the volumes that the cache does not have yet, and look up what each slice shows.
 
         Raises:
-            DataError: E307 if the cache cannot be written
-            UsageError: E610 if a rendering process dies
+            P2pftlError: as `prepare_cases`
         """
         prepared = self._volumes.prepare(shards, scanners, seed, progress)
 
@@ -115,8 +107,9 @@ class SyntheticSlices(DataSource):
             DataError: E330
         """
         pixels = np.empty((len(samples), self.size, self.size), np.int16)
+        load = lru_cache(maxsize=1)(load_case)
         for row, sample in enumerate(samples):
-            pixels[row] = _read_volume(sample.file)[0][sample.index]
+            pixels[row] = load(sample.file).arrays["volume"][sample.index]
         return Cohort(
             pixels,
             np.zeros(len(samples), np.int64),
@@ -157,15 +150,10 @@ def _get_targets(names: Sequence[Target], volume: Sample, index: int) -> tuple[f
     return tuple(share if name == AFFECTED_LUNG else shown[name] for name in names)
 
 
-@lru_cache(maxsize=2)  # the slices of a volume are read one after the other
-def _read_volume(file: str) -> tuple[Volume, StructureMask]:
-    return read_cached_volume(Path(file), "synthetic CT cache: a volume")
-
-
-@lru_cache(maxsize=2)
+@lru_cache(maxsize=2)  # the slices of a volume come one after the other
 def _measure_areas(file: str) -> npt.NDArray[np.float64]:
     """Return the area of each structure in each slice of a volume, [slices, structures] in mm2."""
-    mask = _read_volume(file)[1]
+    mask = load_case(file).arrays["mask"]
     counts = [np.bincount(level.ravel(), minlength=len(STRUCTURES) + 1)[1:] for level in mask]
     areas: npt.NDArray[np.float64] = np.array(counts) * (FOV_MM / mask.shape[-1]) ** 2
     return areas

@@ -1,26 +1,16 @@
-"""Synthetic thorax volumes with exact masks (data source `synthetic_volumes`).
-
-This module also runs as a separate process, which renders volumes.
-"""
+"""Synthetic thorax volumes with exact masks (data source `synthetic_volumes`)."""
 
 from __future__ import annotations
 
-import io
-import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal
-from zipfile import BadZipFile
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
 from annotated_types import Interval
 
 from p2pftl import codes
-from p2pftl.atomic_write import write_atomically
-from p2pftl.cache_folder import get_cache_folder
 from p2pftl.data.cohort import Catalogue, DataSource, ProgressCallback, Sample, Shard, Window
 from p2pftl.data.findings import Finding
 from p2pftl.data.scanner import Scanner
@@ -28,12 +18,15 @@ from p2pftl.data.volumes.cohort import StructureMask, Volume, VolumeCohort
 from p2pftl.errors import DataError, suggest_name
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.synthetic.anatomy.outlines import STRUCTURES, Structure
-from p2pftl.synthetic.sources.case_rendering import render_cases, serve_cases
 from p2pftl.synthetic.sources.names import RANDOM_KEY, UNRENDERED
-from p2pftl.synthetic.sources.thorax import (
+from p2pftl.synthetic.sources.phantom_cache import (
     COMMON_TEST,
+    Case,
+    StoredCase,
     assign_scanners,
+    load_case,
     map_shards,
+    prepare_cases,
 )
 
 VERSION = "3"  # part of the file names in the cache; raise it when anatomy, physics or masks change
@@ -114,15 +107,13 @@ class SyntheticVolumes(DataSource):
         Each patient is scanned by the scanner of its twin.
 
         Raises:
-            DataError: E307 if the cache cannot be written
-            UsageError: E610 if a rendering process dies
+            P2pftlError: as `prepare_cases`
         """
-        folder = get_cache_folder(self.cache) / "volumes"
         cases = {
             key: self._build_case(sample, scanner, seed)
             for key, (sample, scanner) in assign_scanners(shards, scanners).items()
         }
-        files = render_cases("p2pftl.synthetic.sources.volumes", cases, folder, progress)
+        files = prepare_cases(cases, self.cache, progress)
         contours = {COMMON_TEST: STRUCTURES, **self._choose_contours(sorted(scanners), seed)}
         return map_shards(
             shards,
@@ -142,16 +133,9 @@ class SyntheticVolumes(DataSource):
         contoured = np.array([decode_contours(sample.index) for sample in samples], np.bool_)
         volumes, masks = [], []
         for row, sample in enumerate(samples):
-            where = f"synthetic CT cache: volume {row + 1} of the {len(samples)} asked for"
-            if sample.file.startswith(UNRENDERED):
-                raise DataError(
-                    codes.DATA_NOT_FOUND,
-                    "does not exist yet",
-                    where=where,
-                    fix="call prepare() first",
-                )
-            volume, mask = read_cached_volume(Path(sample.file), where)
-            volumes.append(volume)
+            arrays = load_case(sample.file).arrays
+            volume, mask = arrays["volume"], arrays["mask"]
+            volumes.append(np.array(volume))  # a mapping would keep a file open
             masks.append(mask * np.insert(contoured[row], 0, False)[mask])
         return VolumeCohort(
             volumes,
@@ -198,7 +182,7 @@ class SyntheticVolumes(DataSource):
 
 
 @dataclass(frozen=True)
-class VolumeCase:
+class VolumeCase(Case):
     """Description of one patient's volume from one scanner.
 
     Attributes:
@@ -216,18 +200,13 @@ class VolumeCase:
     scanner: Scanner
 
     @property
-    def cache_file_name(self) -> str:
-        """File name in the cache: a hash of everything that changes the volume."""
-        name = derive_seed(
-            self.seed,
-            VERSION,
-            self.lesions,
-            self.slices,
-            self.size,
-            *self.scanner.cache_key,
-            bits=128,
-        )
-        return f"{name:032x}.npz"
+    def cache_name(self) -> str:
+        keys = self.lesions, self.slices, self.size, *self.scanner.cache_key
+        return f"{derive_seed(self.seed, VERSION, *keys, bits=128):032x}"
+
+    def render(self) -> StoredCase:
+        volume, mask = render_volume(self)
+        return StoredCase({}, {"volume": volume, "mask": mask})
 
 
 def render_volume(case: VolumeCase) -> tuple[Volume, StructureMask]:
@@ -249,34 +228,6 @@ def render_volume(case: VolumeCase) -> tuple[Volume, StructureMask]:
     return acquired.hu.numpy(), np.stack([mask for _, mask in slices])
 
 
-def _render_to_file(path: Path, case: dict[str, Any]) -> None:
-    scanner = Scanner.from_json(case.pop("scanner"))
-    volume, mask = render_volume(VolumeCase(**case, scanner=scanner))
-    file = io.BytesIO()
-    np.savez(file, volume=volume, mask=mask)
-    write_atomically(path, file.getbuffer())
-
-
-def read_cached_volume(path: Path, where: str) -> tuple[Volume, StructureMask]:
-    """Read a volume of prepare() and its masks.
-
-    Raises:
-        DataError: E330
-    """
-    with (
-        suppress(OSError, KeyError, ValueError, BadZipFile),
-        path.open("rb") as file,
-        np.load(file, allow_pickle=False) as arrays,
-    ):
-        return arrays["volume"], arrays["mask"]
-    raise DataError(
-        codes.UNREADABLE_IMAGE,
-        "cannot be read",
-        where=where,
-        fix="delete the cache folder and run again",
-    )
-
-
 def _encode_contours(contoured: Sequence[Structure]) -> int:
     """Return a number with one bit for each structure, for Sample.index."""
     return sum(1 << STRUCTURES.index(name) for name in contoured)
@@ -285,7 +236,3 @@ def _encode_contours(contoured: Sequence[Structure]) -> int:
 def decode_contours(bits: int) -> npt.NDArray[np.bool_]:
     """Return whether each structure was contoured, from Sample.index."""
     return np.array([bits >> k & 1 for k in range(len(STRUCTURES))], np.bool_)
-
-
-if __name__ == "__main__":
-    serve_cases(sys.stdin, sys.stdout, _render_to_file)

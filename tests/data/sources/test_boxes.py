@@ -11,12 +11,12 @@ import pytest
 from PIL import Image
 
 from p2pftl.data.boxes import BoxCohort, draw_box_frames, find_bounding_slices, project_boxes
+from p2pftl.data.cache import workers
 from p2pftl.data.cohort import Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes, mark_test_fold
 from p2pftl.errors import DataError
 from p2pftl.synthetic.anatomy.patient import SyntheticPatient
-from p2pftl.synthetic.sources import case_rendering
 from p2pftl.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View, render_case
 from tests.data.ct_file import SECRET, elements, encode
 
@@ -76,7 +76,7 @@ def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
     view: View, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if view == "ct":  # each renderer imports torch; the slow case has one for each core
-        monkeypatch.setattr(case_rendering, "count_usable_cores", lambda: 1)
+        monkeypatch.setattr(workers, "count_usable_cores", lambda: 1)
     source = replace(SMALL, view=view, cache=str(synthetic_cache))
     samples = source.list_samples({}, 7).samples
     assert len(samples) == (8 if view == "ct" else 4)
@@ -114,12 +114,11 @@ def test_what_was_not_drawn_or_is_damaged_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_cache_that_cannot_be_written_is_named(tmp_path: Path) -> None:
-    (tmp_path / "boxes").write_text("a file where a folder should be")
+    (tmp_path / "synthetic").write_text("a file where a folder should be")
     source = replace(SMALL, cache=str(tmp_path))
     shards = {"ct-01": Shard(source.list_samples({}, 1).samples[:1], (), ())}
-    catch_boxes_error(
-        lambda: source.prepare(shards, {"ct-01": Scanner()}, 1, lambda done, of: None), "E307"
-    )
+    with pytest.raises(DataError, match="E307"):
+        source.prepare(shards, {"ct-01": Scanner()}, 1, lambda done, of: None)
 
 
 def test_an_image_counts_as_its_lowest_kind() -> None:

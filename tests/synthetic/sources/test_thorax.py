@@ -1,6 +1,9 @@
 """The `synthetic_ct` source: balanced catalogue, DICOM files per scanner, atomic cache."""
 
+import errno
+import os
 import shutil
+import stat
 import subprocess
 import sys
 from collections import Counter
@@ -11,6 +14,7 @@ import numpy as np
 import pydicom
 import pytest
 
+from p2pftl.data.cache import workers
 from p2pftl.data.cohort import Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.dicom import Dicom
@@ -18,9 +22,10 @@ from p2pftl.errors import DataError
 from p2pftl.rng import make_generator
 from p2pftl.synthetic.acquisition import simulate_acquisition
 from p2pftl.synthetic.anatomy import render
-from p2pftl.synthetic.sources import thorax
+from p2pftl.synthetic.sources import phantom_cache, thorax
 from p2pftl.synthetic.sources.thorax import TASK_CLASSES, SyntheticCT
 from p2pftl.synthetic.study_stream import Arrivals, StudyArchive
+from tests.synthetic.in_process import render_volumes_here
 
 SCANNERS = {
     "ct-02": Scanner("GE", "soft", slice_mm=3),
@@ -42,7 +47,7 @@ def dealt(source, seed=7):
 @pytest.fixture(autouse=True)
 def one_renderer(monkeypatch):
     """Start one process for the few patients of a test; the module's fixtures use all cores."""
-    monkeypatch.setattr(render, "count_usable_cores", lambda: 1)
+    monkeypatch.setattr(workers, "count_usable_cores", lambda: 1)
 
 
 def prepared(source, seed=7, progress=lambda done, of: None):
@@ -103,7 +108,7 @@ def test_patients_are_scanned_by_their_own_twin_and_test_patients_of_none_by_all
 def test_a_test_patient_is_scanned_at_its_own_site_also_if_nobody_trains_there():
     samples = SyntheticCT(patients=4, slices=1).list_samples(SCANNERS, 7).samples
     shards = {"ct-02": Shard(samples[2:], (), samples[:2], own_test=samples[:2])}
-    assigned = thorax.assign_scanners(shards, SCANNERS)
+    assigned = phantom_cache.assign_scanners(shards, SCANNERS)
     assert {scanner for _, scanner in assigned.values()} == {SCANNERS["ct-02"]}
 
 
@@ -145,17 +150,43 @@ def test_what_is_in_the_cache_is_not_made_again(source, shards):
     assert all(pydicom.dcmread(file).PixelData == pixels for file, pixels in before.items())
 
 
-def test_a_lost_series_comes_back_byte_for_byte_and_progress_is_told(tmp_path):
-    source = SyntheticCT(patients=4, slices=1, cache=str(tmp_path))
-    made = (tmp_path / "phantom").iterdir
-    shards = prepared(source)
-    kept = {path.name: (path / "0001.dcm").read_bytes() for path in made()}
-    lost = min(made())
-    lost.rename(lost.parent / "unfinished-killed")  # as a killed run leaves it
-    calls = []
-    assert prepared(source, progress=lambda done, of: calls.append((done, of))) == shards
-    assert calls == [(3, 4), (4, 4)]
-    assert {p.name: (p / "0001.dcm").read_bytes() for p in made() if p.name in kept} == kept
+def flip_last_byte(path):
+    raw = path.read_bytes()
+    path.write_bytes(raw[:-1] + bytes([raw[-1] ^ 1]))
+
+
+def test_lost_and_torn_series_come_back_byte_for_byte_and_progress_is_told(
+    tmp_path, source, shards
+):
+    def read_files():
+        return {path: path.read_bytes() for path in root.glob("*/*")}
+
+    root = shutil.copytree(Path(source.cache) / "synthetic", tmp_path / "synthetic")
+    kept, folders, calls = read_files(), sorted(root.iterdir()), []
+    (folders[0] / phantom_cache.ENTRY).unlink()  # as a killed run leaves it
+    flip_last_byte(folders[1] / phantom_cache.ENTRY)
+    flip_last_byte(folders[2] / "0002.dcm")
+    (folders[3] / "0001.dcm").unlink()
+    prepared(replace(source, cache=str(tmp_path)), progress=lambda *told: calls.append(told))
+    assert calls == [(done, 6) for done in range(2, 7)]
+    assert read_files() == kept
+
+
+def test_only_the_owner_can_read_the_cache(source, shards):
+    root = Path(source.cache) / "synthetic"
+    assert {stat.S_IMODE(path.stat().st_mode) for path in (root, *root.rglob("*"))} == {
+        0o700,
+        0o600,
+    }
+
+
+def test_a_full_disk_is_the_error_of_the_cache(tmp_path, monkeypatch):
+    def fail(*_, **__):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(phantom_cache, "write_atomically", fail)
+    with render_volumes_here(), pytest.raises(DataError, match="E509"):
+        prepared(SyntheticCT(patients=4, slices=1, cache=str(tmp_path)))
 
 
 @pytest.mark.slow
@@ -172,7 +203,7 @@ def test_two_runs_at_once_make_one_good_cache(tmp_path):
     first, second = (run.communicate(timeout=120)[0] for run in runs)
     assert [run.returncode for run in runs] == [0, 0]
     assert first == second != ""
-    assert len(list((tmp_path / "phantom").iterdir())) == 4
+    assert len(list((tmp_path / "synthetic").iterdir())) == 4
 
 
 def test_the_general_dicom_source_reads_synthetic_ct_too(source, shards):
@@ -192,7 +223,7 @@ def test_the_anatomy_is_what_the_files_show_without_noise_and_calibration_error(
     seen = source.read(samples)
     assert (true.hu.dtype, true.hu.shape) == (np.float32, (2, 128, 128))
     assert true.pixel_mm == pytest.approx(seen.pixel_mm, rel=1e-6)
-    order, pixel_mm = thorax._read_render_request(Path(samples[0].file).parent)
+    order, pixel_mm = source.build_case(samples[0], SCANNERS["ct-01"], 7).request, true.pixel_mm
     drawn = render.render_patient(order)
     assert np.abs(true.hu - drawn.hu).max() <= 0.5 / thorax.STEPS_PER_HU + 1e-3
     assert pixel_mm == drawn.pixel_mm
@@ -247,13 +278,10 @@ def test_a_scanner_with_another_kernel_or_dose_shows_the_same_patient_otherwise(
     assert faint > 1.3 * plain
 
 
-@pytest.mark.parametrize(("file", "code"), [("order.json", "E301"), ("anatomy.i2", "E315")])
-def test_a_cache_without_its_anatomy_says_so(tmp_path, source, shards, file, code):
-    sample = shards["ct-02"].train[0]
-    folder = shutil.copytree(Path(sample.file).parent, tmp_path / "series")
-    (folder / file).write_bytes(b"[]")
-    with pytest.raises(DataError, match=code):
-        source.load_anatomy([replace(sample, file=str(folder / "0001.dcm"))], 3)
+def test_anatomy_that_is_lost_during_the_run_says_so(tmp_path, source, shards):
+    sample = replace(shards["ct-02"].train[0], file=str(tmp_path / "0001.dcm"))
+    with pytest.raises(DataError, match="E330"):
+        source.load_anatomy([sample], 3)
 
 
 def test_environment_and_home_name_the_cache(monkeypatch, tmp_path):

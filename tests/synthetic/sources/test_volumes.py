@@ -111,6 +111,6 @@ def test_volumes_that_are_not_there_are_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="call prepare"):
         SMALL.read(SMALL.list_samples(SCANNERS, 1).samples[:1])
     (tmp_path / "cut.npz").write_bytes(b"PK")
-    with pytest.raises(DataError, match=r"E3.* delete"):
+    with pytest.raises(DataError, match="E330"):
         SMALL.read([Sample(str(tmp_path / "cut.npz"), 31, 0, "p0001")])
     assert len(SMALL.read(())) == 0
