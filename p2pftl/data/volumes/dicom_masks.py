@@ -18,7 +18,7 @@ from pydicom.errors import InvalidDicomError
 from p2pftl import codes
 from p2pftl.data.dicom.slice_file import MULTI_FRAME_FILE_CAP, open_dicom_file
 from p2pftl.data.volumes.accounts import Fate
-from p2pftl.data.volumes.dicom_series import find_references
+from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.nifti import SIDE_CAP, require_volume_readers
 from p2pftl.data.volumes.regions import Mask, Region, join_boxes, measure_box
@@ -64,7 +64,7 @@ def read_contours(path: Path, series: str, geometry: Geometry, found: FoundStruc
     """
     with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         dataset = dcmread(file, force=True)
-        _check_references(dataset, series, found.where)
+        _check_references(path, series, found.where)
         names = {int(roi.ROINumber): str(roi.ROIName) for roi in dataset.StructureSetROISequence}
         for roi in dataset.ROIContourSequence:
             structures = found.match(names[int(roi.ReferencedROINumber)])
@@ -92,7 +92,7 @@ def read_segments(path: Path, series: str, geometry: Geometry, found: FoundStruc
 
     with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         dataset = highdicom.seg.segread(file)
-        _check_references(dataset, series, found.where)
+        _check_references(path, series, found.where)
         structures = {
             int(number): found.match(str(dataset.get_segment_description(number).segment_label))
             for number in dataset.segment_numbers
@@ -114,9 +114,9 @@ def read_segments(path: Path, series: str, geometry: Geometry, found: FoundStruc
     )
 
 
-def _check_references(dataset: Dataset, series: str, where: str) -> None:
+def _check_references(path: Path, series: str, where: str) -> None:
     """Raise E342 if an RTSTRUCT or SEG names series, but not this one."""
-    references = find_references(dataset)
+    references = identify_dicom_file(path).references
     if references and series not in references:
         raise DataError(
             codes.MASK_MISMATCH,

@@ -11,21 +11,15 @@ from typing import ClassVar
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
-from pydicom import dcmread
-from pydicom.dataset import Dataset
 
 from p2pftl import codes
 from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.dicom.decoders import fingerprint_slice
+from p2pftl.data.dicom.dicom_file import read_elements
+from p2pftl.data.dicom.elements import Elements
 from p2pftl.data.dicom.folder import ListedSlice
 from p2pftl.data.dicom.pixels import PADDING_HU, read_hounsfield
-from p2pftl.data.dicom.slice_file import (
-    MULTI_FRAME_FILE_CAP,
-    PREAMBLE_BYTES,
-    begins_like_dicom,
-    open_dicom_file,
-    open_slices,
-)
+from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.volumes.geometry import Array, Geometry
@@ -76,13 +70,10 @@ class KindDecoder(FileDecoder[FileKind]):
 
 def identify_dicom_file(path: Path) -> FileKind:
     """Return what a DICOM file is, without reading its pixels."""
-    with suppress(Exception), open_dicom_file(path, "", MULTI_FRAME_FILE_CAP) as file:
-        if not begins_like_dicom(file.read(PREAMBLE_BYTES)):
-            return FileKind()
-        file.seek(0)
-        header = dcmread(file, stop_before_pixels=True, force=True, specific_tags=list(KIND_TAGS))
-        modality, series = str(header.get("Modality", "")), str(header.get("SeriesInstanceUID", ""))
-        return FileKind(modality, series, find_references(header))
+    with suppress(DataError):
+        header = read_elements(path, "", *KIND_TAGS)
+        modality, series = header.text("Modality"), header.text("SeriesInstanceUID")
+        return FileKind(modality, series, _find_references(header))
     return FileKind()
 
 
@@ -177,10 +168,10 @@ def find_series_fault(slices: Sequence[SliceHeader]) -> str:
     return ""
 
 
-def find_references(dataset: Dataset) -> frozenset[str]:
+def _find_references(header: Elements) -> frozenset[str]:
     """Return the SeriesInstanceUIDs to which an RTSTRUCT or SEG refers."""
-    items = list(dataset.get("ReferencedSeriesSequence") or ())  # SEG
-    for frame in dataset.get("ReferencedFrameOfReferenceSequence") or ():  # RTSTRUCT
-        for study in frame.get("RTReferencedStudySequence") or ():
-            items += study.get("RTReferencedSeriesSequence") or ()
-    return frozenset(str(item.SeriesInstanceUID) for item in items)
+    items = [*header.items("ReferencedSeriesSequence")]  # SEG
+    for frame in header.items("ReferencedFrameOfReferenceSequence"):  # RTSTRUCT
+        for study in frame.items("RTReferencedStudySequence"):
+            items += study.items("RTReferencedSeriesSequence")
+    return frozenset(item.text("SeriesInstanceUID") for item in items) - {""}
