@@ -20,8 +20,8 @@ from typing import Any
 
 from p2pftl import __version__, codes
 from p2pftl.cpu_count import count_usable_cores
+from p2pftl.data.cache import workers
 from p2pftl.data.cache.progress import watch_progress
-from p2pftl.data.cache.workers import open_process
 from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.events import Event, RoundDone, RunPlanned, SinkPolicy
 from p2pftl.protocol.security.key_files import open_key_folder
@@ -307,9 +307,7 @@ class _ScenarioRun:
                 stop.set()
                 # after an interruption: nobody needs the patients that are being drawn
                 if not prepared.done():
-                    processes.kill_processes(
-                        processes.find_processes_by_command("p2pftl.synthetic.")
-                    )
+                    processes.kill_processes(processes.find_processes_by_command(workers.__name__))
 
     def _run_passes(self, plan: Plan) -> tuple[PassOutcome, PassOutcome | None]:
         """Run the plan, then the local-only baseline if the scenario asks for it.
@@ -549,7 +547,7 @@ def show_plan(scenario: Scenario) -> int:
     check_sinks(scenario.sinks)
     # Importing torch takes as long as listing a large archive, so another core does it meanwhile.
     is_here = scenario.files or "torch" in sys.modules
-    with nullcontext(call) if is_here else open_process("torch") as run_with_torch:
+    with nullcontext(call) if is_here else workers.open_process("torch") as run_with_torch:
         federation = build_federation(scenario)
         _check_key_files(federation)
         if scenario.source is not None:
