@@ -11,7 +11,6 @@ from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
-from PIL import Image
 
 from p2pftl import codes
 from p2pftl.errors import DataError
@@ -169,6 +168,8 @@ def resize_image(
 
     It takes the mean over blocks if the sides are multiples of the new, else a triangle filter.
     """
+    from PIL import Image  # here, as most users of this module only list files
+
     height, width = image.shape
     if (height, width) == (rows, columns):
         return image

@@ -80,6 +80,6 @@ def _read_origin(path: Path) -> str:
 
 def _stat_files(path: Path) -> Iterator[os.stat_result]:
     below = (os.path.join(place, name) for place, _, names in os.walk(path) for name in names)
-    for file in (path, *below):
+    for file in (str(path), *below):
         with suppress(FileNotFoundError):  # a run may be writing
             yield os.lstat(file)
