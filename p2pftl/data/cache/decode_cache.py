@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-import mmap
 import os
-import tempfile
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator, Mapping, Sequence, Set
@@ -192,11 +190,7 @@ class DecodeCache:
         if size <= MEMORY_CAP or self.data is None:
             return np.zeros(shape, dtype)
         with translate_cache_errors(self.folder):
-            folder = make_cache_part("decoded", self.folder)
-            with tempfile.TemporaryFile(dir=folder) as file:
-                # Without room reserved, a full disk would end the process by SIGBUS.
-                os.posix_fallocate(file.fileno(), 0, size)
-                return np.ndarray(shape, dtype, entry_file.map_file(file, mmap.ACCESS_WRITE))
+            return entry_file.map_temporary(shape, dtype, make_cache_part("decoded", self.folder))
 
 
 _MISSING: Any = object()

@@ -6,13 +6,16 @@ at a multiple of ALIGNMENT. The head has the CRC-32 of each array.
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
 import resource
+import tempfile
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from typing import Any, BinaryIO
 
 import numpy as np
@@ -63,7 +66,7 @@ def read_entry(path: str, types: Iterable[type]) -> tuple[dict[str, Any], dict[s
         if head["bytes"] < MAPPED_FROM:
             body = memoryview(file.read())
         else:
-            body = memoryview(map_file(file, mmap.ACCESS_READ))[file.tell() :]
+            body = memoryview(_map_file(file, mmap.ACCESS_READ))[file.tell() :]
         arrays = {}
         for name, (dtype, shape, offset, checksum) in head["arrays"].items():
             arrays[name] = np.ndarray(shape, np.dtype(dtype), body, offset)
@@ -73,7 +76,19 @@ def read_entry(path: str, types: Iterable[type]) -> tuple[dict[str, Any], dict[s
     return None
 
 
-def map_file(file: BinaryIO, access: int) -> mmap.mmap:
+def map_temporary(shape: Sequence[int], dtype: npt.DTypeLike, folder: Path | None = None) -> Array:
+    """Return zeros that are memory-mapped from a file without a name.
+
+    Raises:
+        OSError: there is no room in `folder`, by default that for temporary files
+    """
+    with tempfile.TemporaryFile(dir=folder) as file:
+        # Without room reserved, a full disk would end the process by SIGBUS.
+        os.posix_fallocate(file.fileno(), 0, math.prod(shape) * np.dtype(dtype).itemsize)
+        return np.ndarray(shape, dtype, _map_file(file, mmap.ACCESS_WRITE))
+
+
+def _map_file(file: BinaryIO, access: int) -> mmap.mmap:
     """Map a whole file. The mapping outlives the file, even if that is closed and deleted."""
     _allow_many_open_files()
     return mmap.mmap(file.fileno(), 0, access=access)

@@ -11,8 +11,11 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl import codes
+from p2pftl.data.cache.entry_file import map_temporary
 from p2pftl.data.dicom.pixels import PADDING_HU
 from p2pftl.data.volumes.geometry import Affine, Array, Geometry, Shape, Vector
+from p2pftl.errors import UsageError
 
 # larger arrays lie in a file without a name, so that the system can take them out of memory
 MEMORY_CAP = 64 * 2**20  # bytes
@@ -211,8 +214,15 @@ def copy_centred(array: Array, target: Array) -> None:
 
 
 def allocate(shape: Shape, dtype: Any) -> Array:
-    """Return an array of zeros, memory-mapped if it is large."""
+    """Return zeros for the work on one volume, memory-mapped if they are many.
+
+    Raises:
+        UsageError: E509, which `broken: skip` does not take for a bad file
+    """
     if math.prod(shape) * np.dtype(dtype).itemsize <= MEMORY_CAP:
         return np.zeros(shape, dtype)
-    with tempfile.TemporaryFile() as file:  # the mapping outlives the file, which has no name
-        return np.memmap(file, dtype, "w+", shape=tuple(shape))
+    try:
+        return map_temporary(shape, dtype)
+    except OSError:
+        problem, fix = "no room for a large volume", "free some space, or set TMPDIR"
+        raise UsageError(codes.DISK_FULL, problem, where=tempfile.gettempdir(), fix=fix) from None
