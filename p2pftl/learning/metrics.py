@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NotRequired, TypedDict
 
 import numpy as np
@@ -73,6 +73,21 @@ def iterate_logits(
     layers.prefetch(view)
     for part in cohort.split_for_inference():
         yield features.network.forward_from(layers.read(view, rows[part]), layers.depth).cpu()
+
+
+def join_batches(batches: Iterable[Tensor], rows: int) -> Tensor:
+    """Concatenate batches with so many rows in all, at least one, without keeping any of them.
+
+    A small tensor that outlives a forward pass splits the free memory that the next pass needs, so
+    `torch.cat` of a list would let the process grow by megabytes with each batch.
+    """
+    joined, start = torch.empty(0), 0
+    for batch in batches:
+        if not start:
+            joined = batch.new_empty((rows, *batch.shape[1:]))
+        joined[start : start + len(batch)] = batch
+        start += len(batch)
+    return joined
 
 
 def compute_log_priors(labels: npt.NDArray[np.int64], classes: int) -> npt.NDArray[np.float64]:

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.metrics import join_batches
 from p2pftl.learning.networks.backbones import build_backbone
 
 
@@ -26,4 +27,4 @@ def build_image_network(spec: ModelSpec, outputs: int) -> nn.Module:
 def compute_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
     """Return the output of a network for all images of a cohort, [N, outputs]."""
     batches = map(cohort.images, cohort.split_for_inference())
-    return torch.cat([network(torch.from_numpy(batch)) for batch in batches])
+    return join_batches((network(torch.from_numpy(batch)) for batch in batches), len(cohort))

@@ -17,7 +17,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import Batch, DistillationLoss, Teacher, TrainingDiverged
-from p2pftl.learning.metrics import iterate_logits
+from p2pftl.learning.metrics import iterate_logits, join_batches
 from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
@@ -381,10 +381,9 @@ def compute_embeddings(
     hook = EmbeddingHook(features.network)
     try:
         batches = iterate_logits(features, vector, cohort, frozen)
-        parts = [hook.embeddings.cpu().numpy().astype(np.float64) for _ in batches]
+        return join_batches((hook.embeddings.cpu().double() for _ in batches), len(cohort)).numpy()
     finally:
         hook.close()
-    return np.concatenate(parts)
 
 
 def compute_similarity_weights(student: Student, vectors: Sequence[Vector]) -> list[float]:

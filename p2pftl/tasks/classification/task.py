@@ -8,13 +8,18 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
 from torch import Tensor
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.metrics import compute_log_priors, flatten_score, iterate_logits, score_logits
+from p2pftl.learning.metrics import (
+    compute_log_priors,
+    flatten_score,
+    iterate_logits,
+    join_batches,
+    score_logits,
+)
 from p2pftl.params import Vector
 from p2pftl.tasks.network_learner import NetworkLearner
 
@@ -43,7 +48,7 @@ class ClassificationTask(NetworkLearner):
         if len(cohort) == 0:
             return {}
         batches = iterate_logits(self.cache, vector, cohort, self.count_frozen(round, data))
-        return self.score_outputs(torch.cat(list(batches)), split, data)
+        return self.score_outputs(join_batches(batches, len(cohort)), split, data)
 
     def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
         """Return the metrics of logits [N, classes] for the images of `split`, as `score` does."""
