@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import importlib
-import runpy
 import tempfile
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -59,7 +56,7 @@ class MedMnist(DataSource):
             DataError: E344 if the package is missing
             ScenarioError: E118
         """
-        known = _read_package_info()["INFO"]
+        known = _import_info().INFO
         if self.name not in known:
             problem, fix = f"MedMNIST has no {self.name}", suggest_name(self.name.lower(), known)
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where="data.name", fix=fix)
@@ -116,7 +113,7 @@ class MedMnist(DataSource):
 
     @property
     def _info(self) -> Mapping[str, Any]:
-        info: Mapping[str, Any] = _read_package_info()["INFO"][self.name]
+        info: Mapping[str, Any] = _import_info().INFO[self.name]
         return info
 
     @property
@@ -135,7 +132,7 @@ class MedMnist(DataSource):
 
     @property
     def _archive(self) -> Npz:
-        folder = Path(self.folder or _read_package_info()["DEFAULT_ROOT"] or "~/.medmnist")
+        folder = Path(self.folder or _import_info().DEFAULT_ROOT or "~/.medmnist")
         path = folder.expanduser() / f"{self.name}{_SUFFIXES[self._side]}.npz"
         classes = None if self.targets else self._labels
         return Npz(str(path), self.size, classes, self.targets, self.volume_slices or None)
@@ -155,10 +152,8 @@ class _Md5Decoder(FileDecoder[str]):
         return Decoded(checksum.hexdigest())
 
 
-@cache
-def _read_package_info() -> Mapping[str, Any]:
-    """Return the names in `medmnist.info`, without importing the package, which imports torch."""
+def _import_info() -> Any:
+    """Return the module `medmnist.info`; the package imports torch, which takes seconds."""
     require_extra("medmnist", "data: medmnist", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
-    spec: Any = find_spec("medmnist")
     with warnings.catch_warnings(action="ignore"):  # if it cannot create its default folder
-        return runpy.run_path(str(Path(spec.origin).with_name("info.py")))
+        return importlib.import_module("medmnist.info")

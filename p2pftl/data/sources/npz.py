@@ -19,7 +19,7 @@ from p2pftl import codes
 from p2pftl.data.cache.decode_cache import DecodeCache, Decoded, Decoder
 from p2pftl.data.cohort import Catalogue, Cohort, Identity, Sample, SiteSource, stack_targets
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
-from p2pftl.data.findings import Reason, count_reasons
+from p2pftl.data.findings import Finding, Reason, count_reasons
 from p2pftl.data.patients import hash_pixels, hash_samples
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
@@ -30,6 +30,11 @@ SIDE_CAP = 4096  # pixels
 COUNT_CAP = 5_000_000  # images in one part
 _AGAIN = "download or copy the archive again"
 _TEST_COPY = Reason(codes.DUPLICATE_IMAGE, "left out: test images that another part has too")
+_NO_PATIENTS = Finding(
+    codes.PATIENT_IDENTITY,
+    "no patients are named, so single images are split; if several are of one patient, scores are"
+    " optimistic: add test_images and test_labels of other patients",
+)
 _LUMA = np.array([299, 587, 114], np.float32) / 1000  # ITU-R 601-2, as Pillow's "L"
 
 
@@ -39,8 +44,7 @@ class Npz(SiteSource):
 
     Images are uint8 [N, H, W] or [N, H, W, 1 or 3], volumes [N, D, H, W]; labels are integers [N]
     or [N, 1]. The test part is the test set, the val part the validation set. The archive has no
-    patient names, so every image counts as a patient: images of one patient can be in both training
-    and test set.
+    patient names, so single images are split.
 
     Attributes:
         path: the .npz file
@@ -82,12 +86,14 @@ class Npz(SiteSource):
                 s: own for s, own in hashes.items() if s.split != "test" or own not in trained
             }
         notes = count_reasons([_TEST_COPY] * (total - len(hashes)), total, "images")
+        notes += (_NO_PATIENTS,) * all(sample.split != "test" for sample in hashes)
         return Catalogue(
             tuple(hashes),
             classes,
             synthetic=False,
             unit="grey",
             notes=tuple(map(str, notes)),
+            group="image",
             checksum=hash_samples(tuple(hashes), hashes.values()),
             identities=tuple(Identity((), (own,)) for own in hashes.values() if self.at_site),
         )
