@@ -206,7 +206,7 @@ TABLES: dict[str, Callable[[Sequence[Row]], str]] = {
     "peers": peers_table,
     **{
         name: others_table(name)
-        for name in ("conductor", "features", "precision", "pretrained", "segmentation")
+        for name in ("archive", "conductor", "features", "precision", "pretrained", "segmentation")
     },
 }
 

@@ -107,6 +107,8 @@ def test_a_site_learns_alone_keeps_its_privacy_account_and_predicts_the_run(tmp_
     assert log[0].facts["dp_sgd"]["randomness"] == "system"
     assert [len(event.weights) for event in log if isinstance(event, events.Merged)] == [2] * 6
     assert 'scores": []' in (folder / "sent/statuses.jsonl").read_text().splitlines()[-1]
+    assert "ct1" in p2pftl(tmp_path, "cache", "--site=north/site").output
+    assert str(tmp_path) not in p2pftl(tmp_path, "cache").output
     predicted = p2pftl(tmp_path, "predict", folder / "models/ct-02.safetensors", "north/ct1")
     assert predicted.exit_code == 0, predicted.output
     assert p2pftl(tmp_path, "run", "lung.federation", "--site=north/site").exit_code == 0

@@ -1,0 +1,55 @@
+"""Blocks of files and single images are not called patients, and come with a warning."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+import yaml
+from PIL import Image
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from tests.runs import here
+
+COUNTED_PATIENTS = re.compile(r"\d (test )?patients?\b|per patient|each patient,|data patients")
+
+
+def write_scenario(folder: Path, **data: object) -> Path:
+    for k in range(32):
+        (place := folder / "pictures" / "ab"[k % 2]).mkdir(parents=True, exist_ok=True)
+        pixels = np.random.default_rng(k).integers(0, 256, (16, 16), np.uint8)
+        Image.fromarray(pixels).save(place / f"{k}.png")
+    scenario = {
+        "seed": 1,
+        "rounds": 1,
+        "topology": {"use": "line", "twins": 2},
+        "data": {"use": "images", "path": "pictures", "size": 16, **data},
+        "training": {"steps": 1},
+        "privacy": {"noise": 1},
+    }
+    (folder / "s.yaml").write_text(yaml.safe_dump(scenario))
+    return folder / "s.yaml"
+
+
+@pytest.mark.parametrize(("block", "group"), [(2, "block"), (None, "image")])
+def test_plan_names_what_is_split(tmp_path: Path, block: int | None, group: str) -> None:
+    plan = CliRunner().invoke(app, ["plan", str(write_scenario(tmp_path, block=block))]).output
+    assert "E306" in plan
+    assert f"per {group}" in plan
+    assert not COUNTED_PATIENTS.search(plan)
+
+
+@pytest.mark.slow
+def test_a_run_on_blocks_warns_and_promises_privacy_for_blocks_only(tmp_path: Path) -> None:
+    ran = here(write_scenario(tmp_path, block=2), out=tmp_path / "run")
+    summary = json.loads((tmp_path / "run" / "summary.json").read_text())
+    assert [note[:4] for note in summary["data_notes"]] == ["E306"]
+    assert summary["privacy"]["unit"] == "block"
+    report = re.sub(r"<[^>]+>", " ", (tmp_path / "run" / "report.html").read_text())
+    assert "optimistic" in report
+    assert not COUNTED_PATIENTS.search(report)
+    assert ran.code == 0
