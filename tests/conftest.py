@@ -53,7 +53,7 @@ def synthetic_cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
     What is in it costs nothing to use again.
     """
     own = tmp_path_factory.getbasetemp()
-    folder = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "synthetic"
+    folder = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "cache"
     folder.mkdir(exist_ok=True)
     return folder
 
