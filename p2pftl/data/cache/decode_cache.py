@@ -38,6 +38,7 @@ from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.findings import Fault, NotASliceError, Reason
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.errors import DataError
+from p2pftl.state_codec import pack_state, unpack_state
 
 SERIAL_SECONDS = 0.3  # about as long as it takes to start a process
 QUIET_SECONDS = 1.0  # without a progress bar, which would only flicker for a few files
@@ -155,7 +156,7 @@ class DecodeCache:
         with closing(shelf.build_all([slots[row] for row in missing])) as built:
             for done, (row, result) in enumerate(zip(missing, built, strict=True), 1):
                 if not isinstance(result, DataError):  # unpacked as in any later run
-                    result = _get_facts(entry_file.unpack_head(result, shelf.types), items[row])
+                    result = shelf.unpack_facts(entry_file.unpack_head(result), items[row])
                 results[row] = result
                 if time.monotonic() - started > QUIET_SECONDS:
                     report_progress(f"reading {decoder.task}", done, len(missing))
@@ -215,7 +216,6 @@ class _Shelf(Generic[Item, Facts]):
 
     def __init__(self, cache: DecodeCache, decoder: Decoder[Item, Facts]) -> None:
         self.cache, self.decoder = cache, decoder
-        self.types = (Reason, Fault, *decoder.types)
         self._settings = _hash_text(repr(decoder))[:12]
         self._origin = os.path.abspath(os.path.expanduser(cache.data or ""))
         root = get_cache_folder(cache.folder) / "decoded" / _hash_text(self._origin)[:16]
@@ -227,14 +227,21 @@ class _Shelf(Generic[Item, Facts]):
         return _Slot(item, name, _stamp_files(files))
 
     def read_facts(self, slot: _Slot[Item]) -> Any:
-        head = self._is_stored and entry_file.read_head(self._get_path(slot), self.types)
-        return _get_facts(head, slot.item) if head and head["stamp"] == slot.stamp else _MISSING
+        head = self._is_stored and entry_file.read_head(self._get_path(slot))
+        if head and head["stamp"] == slot.stamp:
+            return self.unpack_facts(head, slot.item)
+        return _MISSING
 
     def read_entry(self, slot: _Slot[Item]) -> Decoded[Facts] | None:
-        entry = self._is_stored and entry_file.read_entry(self._get_path(slot), self.types)
-        if not entry or entry[0]["stamp"] != slot.stamp or entry[0]["fault"]:
+        entry = self._is_stored and entry_file.read_entry(self._get_path(slot))
+        if not entry or entry[0]["stamp"] != slot.stamp:
             return None
-        return Decoded(entry[0]["facts"], entry[1])
+        facts = self.unpack_facts(entry[0], slot.item)
+        return None if isinstance(facts, DataError) else Decoded(facts, entry[1])
+
+    def unpack_facts(self, head: Mapping[str, Any], item: Item) -> Any:
+        facts = unpack_state(head["facts"], (Reason, Fault, *self.decoder.types))
+        return facts.to_error(item.where) if isinstance(facts, Fault) else facts
 
     def build_all(self, slots: Sequence[_Slot[Item]]) -> Generator[bytes | DataError]:
         """Build the entries here, and in other processes once it is clear that they pay."""
@@ -252,44 +259,40 @@ class _Shelf(Generic[Item, Facts]):
         try:
             decoded = self.decoder.decode(slot.item)
         except NotASliceError as error:
-            return self.write(slot, Decoded(None), Fault.from_error(error))
+            return self.write(slot, Decoded(Fault.from_error(error)))
         except DataError as error:  # not stored: a permission or a missing library may be mended
             return error.with_traceback(None)
         return self.write(slot, decoded)
 
-    def write(self, slot: _Slot[Item], decoded: Decoded[Any], fault: Fault | None = None) -> bytes:
+    def write(self, slot: _Slot[Item], decoded: Decoded[Any]) -> bytes:
         files = [os.fsencode(os.path.abspath(f)) for f in self.decoder.list_files(slot.item)]
-        head = {"stamp": slot.stamp, "files": files, "facts": decoded.facts, "fault": fault}
+        # packed twice, so that `_is_orphan` can read the head without the types of its decoder
+        head = {"stamp": slot.stamp, "files": files, "facts": b"".join(pack_state(decoded.facts))}
         pieces = entry_file.pack_entry(head, decoded.arrays if self._is_stored else {})
-        if self._is_stored:
-            with translate_cache_errors(self.cache.folder):
-                if not self._folder.is_dir():  # also after `p2pftl cache clear` during a run
+        with translate_cache_errors(self.cache.folder):
+            for attempts_left in (2, 1, 0) if self._is_stored else ():
+                try:
                     self._make_folder()
-                write_atomically(Path(self._get_path(slot)), pieces, mode=0o600)
+                    write_atomically(Path(self._get_path(slot)), pieces, mode=0o600)
+                    break
+                except FileNotFoundError:  # `p2pftl cache clear` has come between
+                    if not attempts_left:
+                        raise
         return bytes(pieces[0])
 
     def delete_orphans(self, used: Set[str]) -> None:
         """Delete the entries of files that are gone, so that a deleted patient leaves no copy."""
-        with suppress(OSError):
-            for name in os.listdir(self._folder) if self._is_stored else ():
-                path = os.path.join(self._folder, name)
-                with suppress(OSError):
-                    if name.partition(".")[0] not in used and self._is_orphan(path):
-                        os.unlink(path)
-
-    def _is_orphan(self, path: str) -> bool:
-        if path.endswith(".part"):
-            return time.time() - os.stat(path).st_mtime > ABANDONED_SECONDS
-        head = entry_file.read_head(path, self.types)
-        if head is None:
-            return True
-        return bool(head["stamp"] != _stamp_files([Path(os.fsdecode(f)) for f in head["files"]]))
+        if self._is_stored and _delete_orphans(self._folder, used):
+            for other in self._folder.parent.glob("*/"):  # of other decoders
+                _delete_orphans(other, used if other == self._folder else set())
 
     def _make_folder(self) -> None:
-        make_cache_part("decoded", self.cache.folder)
-        make_private_folder(self._folder.parent)
-        write_atomically(self._folder.parent / ORIGIN_FILE, os.fsencode(self._origin), mode=0o600)
-        make_private_folder(self._folder)
+        if not self._folder.is_dir():
+            make_cache_part("decoded", self.cache.folder)
+            make_private_folder(self._folder.parent)
+            origin = self._folder.parent / ORIGIN_FILE
+            write_atomically(origin, os.fsencode(self._origin), mode=0o600)
+            make_private_folder(self._folder)
 
     def _get_path(self, slot: _Slot[Item]) -> str:
         return f"{self._folder}/{slot.name}.{self._settings}"
@@ -299,8 +302,24 @@ class _Shelf(Generic[Item, Facts]):
         return self.cache.data is not None
 
 
-def _get_facts(head: Mapping[str, Any], item: Located) -> Any:
-    return head["fault"].to_error(item.where) if head["fault"] else head["facts"]
+def _delete_orphans(folder: Path, used: Set[str]) -> bool:
+    """Delete the stale entries that are not `used`, and return whether there were any."""
+    found = False
+    with suppress(OSError):
+        for name in os.listdir(folder):
+            with suppress(OSError):
+                if name.partition(".")[0] not in used and _is_orphan(f"{folder}/{name}"):
+                    os.unlink(f"{folder}/{name}")
+                    found = True
+    return found
+
+
+def _is_orphan(path: str) -> bool:
+    if path.endswith(".part"):
+        return time.time() - os.stat(path).st_mtime > ABANDONED_SECONDS
+    if (head := entry_file.read_head(path)) is None:
+        return True
+    return bool(head["stamp"] != _stamp_files([Path(os.fsdecode(f)) for f in head["files"]]))
 
 
 def _stamp_files(files: Sequence[Path]) -> str:

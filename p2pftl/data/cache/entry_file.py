@@ -12,7 +12,7 @@ import os
 import resource
 import tempfile
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -45,24 +45,24 @@ def pack_entry(head: Mapping[str, Any], arrays: Mapping[str, Array]) -> list[byt
     return [start + bytes(-len(start) % ALIGNMENT), *body]
 
 
-def unpack_head(start: bytes | memoryview, types: Iterable[type]) -> dict[str, Any]:
-    """Return the head in the first piece of `pack_entry`; `types` are its dataclasses."""
+def unpack_head(start: bytes | memoryview) -> dict[str, Any]:
+    """Return the head in the first piece of `pack_entry`."""
     length = int.from_bytes(start[:_LENGTH_BYTES], "little")
-    head: dict[str, Any] = unpack_state(start[_LENGTH_BYTES : _LENGTH_BYTES + length], types)
+    head: dict[str, Any] = unpack_state(start[_LENGTH_BYTES : _LENGTH_BYTES + length])
     return head
 
 
-def read_head(path: str, types: Iterable[type]) -> dict[str, Any] | None:
+def read_head(path: str) -> dict[str, Any] | None:
     """Return the head of an entry without reading its arrays; None if it is missing or torn."""
     with suppress(OSError, CheckpointError, ValueError), open(path, "rb") as file:
-        return _read_head(file, types)
+        return _read_head(file)
     return None
 
 
-def read_entry(path: str, types: Iterable[type]) -> tuple[dict[str, Any], dict[str, Array]] | None:
+def read_entry(path: str) -> tuple[dict[str, Any], dict[str, Array]] | None:
     """Return the head and the read-only arrays of an entry; None if it is missing or damaged."""
     with suppress(OSError, CheckpointError, ValueError), open(path, "rb") as file:
-        head = _read_head(file, types)
+        head = _read_head(file)
         if head["bytes"] < MAPPED_FROM:
             body = memoryview(file.read())
         else:
@@ -102,12 +102,12 @@ def _allow_many_open_files() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def _read_head(file: BinaryIO, types: Iterable[type]) -> dict[str, Any]:
+def _read_head(file: BinaryIO) -> dict[str, Any]:
     """Read the head, and leave the file at the first array."""
     size, prefix = os.fstat(file.fileno()).st_size, file.read(_LENGTH_BYTES)
     length = int.from_bytes(prefix, "little")
     length += -(_LENGTH_BYTES + length) % ALIGNMENT
-    head = unpack_head(prefix + file.read(min(length, size)), types)
+    head = unpack_head(prefix + file.read(min(length, size)))
     if size != _LENGTH_BYTES + length + head["bytes"]:
         raise ValueError("the entry is cut short")
     return head

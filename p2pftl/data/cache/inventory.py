@@ -67,7 +67,8 @@ def delete_item(item: CacheItem, folder: str = "") -> None:
     for path in item.paths:
         with translate_cache_errors(folder, "cleared"), suppress(FileNotFoundError):
             if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path)
+                # renamed first, so that a run that is decoding adds no more files to it
+                shutil.rmtree(path.rename(path.with_name(f".p2pftl-{os.urandom(8).hex()}")))
             else:
                 path.unlink()
 

@@ -104,7 +104,7 @@ def load_case(folder: str | Path) -> StoredCase:
         DataError: E301 if it was not prepared, E330 if it was deleted or damaged since
     """
     require_rendered(str(folder))
-    if entry := entry_file.read_entry(f"{folder}/{ENTRY}", ()):
+    if entry := entry_file.read_entry(f"{folder}/{ENTRY}"):
         return StoredCase(entry[0]["facts"], entry[1])
     problem, fix = "a case was deleted or damaged during the run", "run again to render it anew"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where="synthetic CT cache", fix=fix)
@@ -118,7 +118,7 @@ def require_rendered(file: str) -> None:
 
 
 def _is_complete(folder: Path) -> bool:
-    if entry := entry_file.read_entry(f"{folder}/{ENTRY}", ()):
+    if entry := entry_file.read_entry(f"{folder}/{ENTRY}"):
         with suppress(OSError):
             files = entry[0]["files"].items()
             return all(zlib.crc32((folder / name).read_bytes()) == crc for name, crc in files)

@@ -21,6 +21,7 @@ from p2pftl.cli.main import app
 from p2pftl.data.cache import decode_cache
 from p2pftl.data.cache.progress import watch_progress
 from p2pftl.data.cache.workers import map_in_processes
+from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError, UsageError
@@ -136,6 +137,14 @@ def test_a_deleted_patient_leaves_no_copy(source: Dicom, cache: Path) -> None:
     read_all(source)
     assert len(list_entries(cache, "SliceDecoder")) == 2 * 7
     assert not any(b"1.2.3.1.1" in entry.read_bytes() for entry in list_entries(cache))
+
+
+def test_a_deleted_patient_leaves_no_copy_of_another_decoder(source: Dicom, cache: Path) -> None:
+    read_all(source)
+    shutil.rmtree(Path(source.path, "3"))
+    source.open_cache().index(HeaderDecoder(), [])
+    assert not any(b"studies/3/" in entry.read_bytes() for entry in list_entries(cache))
+    assert len(list_entries(cache, "SliceDecoder")) == 7
 
 
 def test_only_the_owner_can_read_the_cache(source: Dicom, cache: Path) -> None:
