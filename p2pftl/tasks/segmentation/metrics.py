@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 from scipy.ndimage import find_objects, label
+from scipy.sparse import csr_array
+from scipy.sparse.csgraph import maximum_bipartite_matching
 from scipy.spatial import KDTree
 
 from p2pftl.data.volumes.cohort import OriginalMasks, StructureMask, VolumeCohort
@@ -47,7 +49,7 @@ def compute_segmentation_metrics(
         original = cohort.get_original(row)
         for number, box, true, predicted in pair_masks(original, answer):
             at = row, number - 1
-            dice[at] = compute_dice(true, predicted)
+            dice[at] = compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
             distance[at] = compute_hd95(true, predicted, original.geometry, box)
             lesions[at], found[at], false[at] = match_lesions(true, predicted)
     totals = np.nansum(lesions, 0)
@@ -98,10 +100,18 @@ def pair_masks(
             yield number, box, true, predicted
 
 
-def compute_dice(true: Mask, predicted: Mask) -> float:
-    """Return the Dice coefficient of two masks, of which at least one is not empty."""
-    total = np.count_nonzero(true) + np.count_nonzero(predicted)
-    return float(2 * np.count_nonzero(true & predicted) / total)
+def compute_dice(true: Mask, predicted: Mask, thicknesses: Sequence[float]) -> float:
+    """Return the Dice coefficient by volume of two masks, of which at least one is not empty.
+
+    Args:
+        thicknesses: of each slice, which differ in a series that is unevenly spaced
+    """
+    weights = np.divide(thicknesses, max(thicknesses))
+    common, first, second = (
+        weights @ [np.count_nonzero(image) for image in mask]
+        for mask in (true & predicted, true, predicted)
+    )
+    return float(2 * common / (first + second))
 
 
 def compute_hd95(true: Mask, predicted: Mask, geometry: Geometry, box: Box) -> float:
@@ -124,7 +134,8 @@ def match_lesions(true: Mask, predicted: Mask) -> tuple[int, int, int]:
     """Return the number of lesions, of those that were found, and of false findings.
 
     Lesions and findings are sets of voxels that touch at a face, an edge or a corner. A lesion and
-    a finding match if their intersection is at least `MIN_IOU` of their union.
+    a finding match if their intersection is at least `MIN_IOU` of their union, one to one:
+    a finding that covers several lesions has found one. A further match of a lesion is not false.
     """
     common = true & predicted
     (lesions, lesion_sizes), (findings, finding_sizes) = (
@@ -133,8 +144,11 @@ def match_lesions(true: Mask, predicted: Mask) -> tuple[int, int, int]:
     keys, overlaps = np.unique(lesions * len(finding_sizes) + findings, return_counts=True)
     lesion, finding = np.divmod(keys, max(len(finding_sizes), 1))
     unions = lesion_sizes[lesion] + finding_sizes[finding] - overlaps
-    found, right = (len(np.unique(own[overlaps / unions >= MIN_IOU])) for own in (lesion, finding))
-    return len(lesion_sizes), found, len(finding_sizes) - right
+    lesion, finding = (own[overlaps / unions >= MIN_IOU] for own in (lesion, finding))
+    if not len(lesion):
+        return len(lesion_sizes), 0, len(finding_sizes)
+    partners = maximum_bipartite_matching(csr_array((np.ones(len(lesion)), (lesion, finding))))
+    return len(lesion_sizes), int((partners >= 0).sum()), len(finding_sizes) - len({*finding})
 
 
 def _number_parts(mask: Mask, at: Mask) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:

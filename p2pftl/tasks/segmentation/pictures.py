@@ -53,8 +53,11 @@ def draw_patients(cohort: VolumeCohort, answers: Sequence[Labels], path: Path) -
 
 
 def _compute_mean_dice(cohort: VolumeCohort, row: int, answer: Labels) -> float:
-    pairs = pair_masks(cohort.get_original(row), answer)
-    values = [compute_dice(true, predicted) for _, _, true, predicted in pairs]
+    original = cohort.get_original(row)
+    values = [
+        compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
+        for _, box, true, predicted in pair_masks(original, answer)
+    ]
     return float(np.mean(values)) if values else math.nan
 
 

@@ -10,7 +10,11 @@ from scipy.ndimage import binary_erosion, distance_transform_edt
 from p2pftl.data.volumes.cohort import OriginalMasks, VolumeCohort
 from p2pftl.data.volumes.geometry import Geometry
 from p2pftl.data.volumes.regions import Region
-from p2pftl.tasks.segmentation.metrics import compute_segmentation_metrics, match_lesions
+from p2pftl.tasks.segmentation.metrics import (
+    compute_dice,
+    compute_segmentation_metrics,
+    match_lesions,
+)
 from tests.tasks.segmentation.spheres import make_spheres
 
 
@@ -60,10 +64,19 @@ def test_a_structure_that_partly_overlaps_counts_for_the_other_only_where_both_a
     assert only_small == {"1": pytest.approx(2 * 32 / (128 + 32)), "2": 1}
 
 
+def test_dice_is_by_volume_where_slices_are_uneven() -> None:
+    true = np.ones((6, 2, 2), bool)
+    thin = true & (np.arange(6) < 5)[:, None, None]
+    assert compute_dice(true, thin, [1, 1, 1, 1, 1, 10]) == pytest.approx(0.5)
+
+
 def test_lesions_are_matched_by_their_overlap() -> None:
     true = block(0, 0, 0) | block(8, 8, 8)
     assert match_lesions(true, block(1, 1, 1) | block(0, 8, 0)) == (2, 1, 1)
     assert match_lesions(true, true | True) == (2, 0, 1)  # marking everything finds nothing
+    row = np.zeros((1, 1, 9), bool)
+    row[..., ::2] = True
+    assert match_lesions(row, row | True) == (5, 1, 0)  # one finding finds one lesion
     assert match_lesions(block(0, 0, 0), block(3, 3, 3)) == (1, 0, 1)
     assert match_lesions(block(0, 0, 0) | block(4, 4, 4), true & False) == (1, 0, 0)
 
