@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any, ClassVar, Protocol
 
 HEADLINE_SIZE = 3  # the leading metric and the two that are shown beside it
-SITE_TEST_TITLES = {"own": "{} on own patients", "left_out": "{} at a site left out"}
+SITE_TEST_TITLES = {"own": "{} at own site", "left_out": "{} at a site left out"}
 """Titles of a metric that is measured on another test set than that of all sites, by test set."""
 
 

@@ -181,7 +181,7 @@ def _list_notes(plan: Plan, document: Mapping[str, Any]) -> Iterator[str]:
     if document["non_members"] < ENOUGH_NON_MEMBERS:
         yield (
             f"{document['non_members']} non-members are too few for a rate of 1 %, and only a gross"
-            " leak shows; more patients, or a larger data.validation, sharpen the audit"
+            " leak shows; more data, or a larger data.validation, sharpen the audit"
         )
     if any(sample.split == "val" for shard in shards for sample in shard.validation):
         yield "the data name their own validation part; unless it is random, attacks gain by it"

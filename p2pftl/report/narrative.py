@@ -180,7 +180,7 @@ def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) 
 
 
 def _describe_other_tests(document: SummaryDict) -> str:
-    """Return the results of the tests that do not lead: " (accuracy on own patients 71 %)"."""
+    """Return the results of the tests that do not lead: " (accuracy at own site 71 %)"."""
     parts = [
         f"{metric.title} {format_metric_value(metric, value)}"
         for metric in read_metrics(document).leading_on_all_tests[1:]
