@@ -16,6 +16,7 @@ from pydicom.dataset import Dataset
 from pydicom.errors import InvalidDicomError
 
 from p2pftl import codes
+from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.slice_file import MULTI_FRAME_FILE_CAP, open_dicom_file
 from p2pftl.data.volumes.accounts import Fate
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
@@ -27,6 +28,7 @@ from p2pftl.errors import DataError
 
 TOLERANCE = 0.1  # voxels by which a contour or a frame may miss its place
 XOR = "CLOSEDPLANAR_XOR"
+_NAME_TAGS = {"StructureSetROISequence": "ROIName", "SegmentSequence": "SegmentLabel"}
 # what pydicom and highdicom raise for damaged files; their messages can contain header text
 DAMAGES = (
     ArithmeticError,
@@ -46,21 +48,17 @@ Points = npt.NDArray[np.float64]
 
 def list_structure_names(path: Path) -> list[str]:
     """Return the names of the regions of an RTSTRUCT, or of the segments of a SEG file."""
-    with suppress(Exception), open_dicom_file(path, "", MULTI_FRAME_FILE_CAP) as file:
-        header = dcmread(file, stop_before_pixels=True, force=True)
-        regions = [str(roi.ROIName) for roi in header.get("StructureSetROISequence", ())]
-        return regions + [str(part.SegmentLabel) for part in header.get("SegmentSequence", ())]
+    with suppress(DataError):
+        header = read_elements(path, "", *_NAME_TAGS)
+        return [own.text(name) for tag, name in _NAME_TAGS.items() for own in header.items(tag)]
     return []
 
 
 def read_contours(path: Path, series: str, geometry: Geometry, found: FoundStructures) -> None:
     """Add the regions of an RTSTRUCT file to `found`. One without a closed contour is unknown.
 
-    Args:
-        series: SeriesInstanceUID of the volume
-
     Raises:
-        DataError: E342 if it does not fit the series, E343 if it is damaged
+        DataError: E342 if it does not fit the volume, whose UID is `series`; E343 if damaged
     """
     with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         dataset = dcmread(file, force=True)
@@ -81,11 +79,8 @@ def read_contours(path: Path, series: str, geometry: Geometry, found: FoundStruc
 def read_segments(path: Path, series: str, geometry: Geometry, found: FoundStructures) -> None:
     """Add the segments of a DICOM SEG file to `found`. Fractions count from one half.
 
-    Args:
-        series: SeriesInstanceUID of the volume
-
     Raises:
-        DataError: E342 if it does not fit the series, E343 if it is damaged
+        DataError: E342 if it does not fit the volume, whose UID is `series`; E343 if damaged
     """
     require_volume_readers()
     import highdicom
