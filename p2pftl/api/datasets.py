@@ -329,7 +329,7 @@ def _check_images(folder: Path, survey: _Survey) -> None:
         return text.replace(table, "data")
 
     try:
-        Images(manifest=table, classes=tuple(survey.classes), cache_folder=None).survey()
+        Images(manifest=table, classes=tuple(survey.classes), cache_folder=None).list_samples({}, 0)
     except DataError as error:
         where, fix = name_items(error.where), name_items(error.fix)
         raise DataError(error.code, error.problem, where=where, fix=fix) from None

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Annotated, ClassVar, Literal, Protocol
+from dataclasses import dataclass, field
+from typing import Annotated, Any, ClassVar, Literal, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -14,7 +14,6 @@ from annotated_types import Gt
 from p2pftl import codes
 from p2pftl.data.cache.decode_cache import DecodeCache
 from p2pftl.data.contrast import REFERENCE_KV
-from p2pftl.data.findings import Finding
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
 from p2pftl.terminal_text import CONTROL_CHARACTERS
@@ -82,7 +81,6 @@ class Catalogue:
     Attributes:
         classes: class names in label order, or names of the samples' targets
         synthetic: True if no real patient was involved
-        unit: unit of the pixel values
         notes: warnings about the data ("E327 ..."), without names of patients or files
         classes_by_twin: twin -> its class names, if the twins have different label sets
         amounts: those of `classes` whose targets are other numbers than 0 and 1
@@ -120,18 +118,6 @@ class Catalogue:
 
 
 @dataclass(frozen=True)
-class Survey:
-    """A catalogue and the notes about its data."""
-
-    catalogue: Catalogue
-    findings: tuple[Finding, ...]
-
-    def annotate_catalogue(self) -> Catalogue:
-        """Return the catalogue with the findings as its notes."""
-        return replace(self.catalogue, notes=tuple(map(str, self.findings)))
-
-
-@dataclass(frozen=True)
 class Shard:
     """The samples of one twin. No patient is in two parts, or in the shards of two twins.
 
@@ -160,12 +146,10 @@ class Cohort:
     Attributes:
         pixels: [N, H, W], or [N, D, H, W] for volumes; int16 HU or uint8 grey; maybe memory-mapped
         labels: [N] int64
-        unit: unit of `pixels`
         window: (centre, width) in HU
         pixel_mm: side of a pixel in mm, 0 if unknown
         targets: [N, T] float64, values of each image, NaN for an unknown one; T is 0 if the images
             have classes
-        target_names: names of the targets
     """
 
     pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
@@ -222,12 +206,7 @@ def measure_target_scale(samples: Iterable[Sample]) -> tuple[float, float]:
 
 @dataclass(frozen=True)
 class TrueAnatomy:
-    """Slices of a patient without noise or blur.
-
-    Attributes:
-        hu: [k, n, n] float32
-        pixel_mm: side of a pixel in mm
-    """
+    """Slices of a patient without noise or blur: `hu` is [k, n, n], a pixel `pixel_mm` wide."""
 
     hu: npt.NDArray[np.float32]
     pixel_mm: float
@@ -275,10 +254,7 @@ class DataSource(Protocol):
     ) -> dict[str, Shard]:
         """Create the files that the shards need, and return the shards to use.
 
-        Args:
-            shards: twin -> its samples
-            scanners: twin -> its scanner
-            progress: called with the number of finished items and their total
+        `shards` and `scanners` are by the name of the twin.
         """
         return dict(shards)
 
@@ -297,7 +273,6 @@ class DataSource(Protocol):
         """Return the true anatomy of one patient, or None if only acquired images exist.
 
         Args:
-            samples: samples of one patient
             slice_mm: slice thickness in mm
             kvp: tube voltage in kV, on which the CT numbers of iodine and bone depend
         """
@@ -328,6 +303,14 @@ class SiteSource(DataSource):
             return DecodeCache()
         data = getattr(self, "path", None) or getattr(self, "manifest", None)
         return DecodeCache(data or type(self).__name__, self.cache_folder)
+
+    def _make_cohort(
+        self, samples: Sequence[Sample], pixels: Any, unit: Literal["HU", "grey"], **details: Any
+    ) -> Cohort:
+        """Return pixels with the labels and targets of their samples, and other `details`."""
+        labels = np.array([sample.label for sample in samples], np.int64)
+        targets = stack_targets(samples)
+        return Cohort(pixels, labels, unit, targets=targets, target_names=self.targets, **details)
 
     def get_declared_classes(self) -> tuple[str, ...]:
         """Return `Catalogue.classes` as the keys of the source fix them; empty if they do not."""

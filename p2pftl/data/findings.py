@@ -4,23 +4,22 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Literal, TypeVar, get_args
 
 from p2pftl import codes
 from p2pftl.errors import DataError
 
+Unit = Literal["files", "slices", "images"]
+_Result = TypeVar("_Result")
 _SET_ASIDE = "only CT slices of patients are read, not "
 
 
 @dataclass(frozen=True, order=True)
 class Reason:
-    """Reason why an image was skipped or changed.
-
-    Attributes:
-        code: error code, "E3xx"
-        text: the words after "12 of 340 slices", such as "left out: scouts"
-    """
+    """Why an image was skipped or changed: a code, and the words after "12 of 340 slices"."""
 
     code: str
     text: str
@@ -28,14 +27,7 @@ class Reason:
 
 @dataclass(frozen=True)
 class Finding:
-    """A note about the data.
-
-    Attributes:
-        code: error code, "E3xx"
-        count: number of files, slices, series or patients with it
-        total: their number in all, 0 if the note counts nothing
-        unit: what is counted, in the plural
-    """
+    """A note about the data: `count` of `total` `unit` (a plural) have a problem, if counted."""
 
     code: str
     problem: str
@@ -77,35 +69,64 @@ def make_not_a_slice_error(kind: str, where: str) -> NotASliceError:
     )
 
 
-def explain_omission(error: DataError, broken: str = "skip") -> Reason:
-    """Return why a file is left out, in words that all files with this fault share.
-
-    Args:
-        error: what reading the file raised
-        broken: "refuse" to accept only a file that is sound, but no slice
-
-    Raises:
-        DataError: `error`, if it is not accepted
-    """
-    if broken == "refuse" and not isinstance(error, NotASliceError):
-        raise error
-    fault = re.sub(r"(: \d|; allowed).*", "", error.problem.removeprefix(_SET_ASIDE))
-    return Reason(error.code, f"left out: {fault}")
-
-
-def make_empty_error(thing: str, omissions: Iterable[Reason], where: str) -> DataError:
-    """Return the error for data of which every `thing` was left out, with the main reasons."""
-    reasons = "; ".join(f"{n} {why.text}" for why, n in Counter(omissions).most_common(8))
-    return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {reasons}", where=where)
+def unwrap(result: _Result | DataError) -> _Result:
+    """Return a result of `DecodeCache.index`, or raise it if it is an error."""
+    if isinstance(result, DataError):
+        raise result
+    return result
 
 
 def count_reasons(reasons: Iterable[Reason], total: int, unit: str) -> tuple[Finding, ...]:
-    """Return a finding for each reason, with the number of times that it is given.
-
-    Args:
-        reasons: one for each thing that it concerns
-        total: number of all things
-        unit: what they are, in the plural
-    """
+    """Return a finding for each reason, which is given once for each of the `unit` it concerns."""
     counts = sorted(Counter(reasons).items())
     return tuple(Finding(why.code, why.text, count, total, unit) for why, count in counts)
+
+
+@dataclass
+class Notes:
+    """All that reading one data set has left out, changed or guessed.
+
+    Attributes:
+        broken: "skip" counts every bad file; "refuse" only those that are sound, but no slice
+        totals: number of all files, slices or images
+        reasons: one for each of them that it concerns
+        findings: further notes
+    """
+
+    broken: str = "skip"
+    totals: Counter[Unit] = field(default_factory=Counter)
+    reasons: dict[Unit, list[Reason]] = field(
+        default_factory=lambda: {unit: [] for unit in get_args(Unit)}
+    )
+    findings: list[Finding] = field(default_factory=list)
+
+    def leave_out(self, unit: Unit, error: DataError, count: int = 1) -> None:
+        """Count an error in words that all files with it share, or raise it as `broken` says."""
+        if self.broken == "refuse" and not isinstance(error, NotASliceError):
+            raise error
+        fault = re.sub(r"(: \d|; allowed).*", "", error.problem.removeprefix(_SET_ASIDE))
+        self.reasons[unit] += [Reason(error.code, f"left out: {fault}")] * count
+
+    @contextmanager
+    def skipping(self, unit: Unit, count: int = 1) -> Iterator[None]:
+        """Pass a DataError that ends the block to `leave_out`."""
+        try:
+            yield
+        except DataError as error:
+            self.leave_out(unit, error, count)
+
+    def add_share(self, code: str, problem: str, count: int, total: int, unit: str) -> None:
+        """Add a finding, unless `count` is 0."""
+        if count:
+            self.findings.append(Finding(code, problem, count, total, unit))
+
+    def make_empty_error(self, thing: str, where: str) -> DataError:
+        """Return the error for data of which every `thing` was left out, with the main reasons."""
+        counts = Counter(why for reasons in self.reasons.values() for why in reasons)
+        text = "; ".join(f"{n} {why.text}" for why, n in counts.most_common(8))
+        return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {text}", where=where)
+
+    def format(self, others: Iterable[Finding] = ()) -> tuple[str, ...]:
+        """Return the text of the counted reasons, of `others`, and of `findings`."""
+        counted = [count_reasons(own, self.totals[u], u) for u, own in self.reasons.items()]
+        return tuple(str(note) for part in (*counted, others, self.findings) for note in part)

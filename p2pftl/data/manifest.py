@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import re
@@ -9,13 +10,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from p2pftl import codes
-from p2pftl.data.findings import Finding
+from p2pftl.data.files import check_regular_file, translate_os_error
+from p2pftl.data.findings import Finding, Reason
 from p2pftl.data.tables import Table, read_table
 from p2pftl.errors import DataError
 
 MANIFEST_COLUMNS = "file,label[,patient][,split][,scanner]"
+JSON_CAP = 64 * 2**20  # bytes
 TEXT_CAP = 200  # characters of a label, patient or scanner
 # columns that can stand in place of `file` for DICOM, the finest first -> field of SliceHeader
 ID_COLUMNS = {
@@ -24,6 +28,7 @@ ID_COLUMNS = {
     "studyinstanceuid": "study",
     "patientid": "patient",
 }
+NOT_IN_TABLE = Reason(codes.INVALID_LABEL, "left out: no line of the table names them")
 
 _SPLITS = {
     "": "",
@@ -43,7 +48,6 @@ class ManifestRow:
     Attributes:
         where: manifest and line number, for error messages
         file: path of the image, or of a folder of images
-        label: name of the class
         patient, split, scanner: "" if the table has no such column
         targets: numbers in the columns asked for, None where a cell is empty
         id: the DICOM id that the line names in place of a file, else ""
@@ -164,13 +168,21 @@ def check_has_table(targets: Sequence[str], manifest: str | None) -> None:
         )
 
 
-def find_amounts(targets: Sequence[str], rows: Sequence[ManifestRow]) -> tuple[str, ...]:
-    """Return the names of the targets that have other values than 0 and 1."""
-    return tuple(
-        name
-        for place, name in enumerate(targets)
-        if not {row.targets[place] for row in rows} <= {None, 0, 1}
-    )
+def read_json(path: Path, where: str, code: str) -> Any:
+    """Return the content of a JSON file, None if it is none.
+
+    Raises:
+        DataError: E301, E307, E308; `code` if the file is too large
+    """
+    if check_regular_file(path, where) > JSON_CAP:
+        raise DataError(code, f"is larger than {JSON_CAP >> 20} MB", where=where)
+    try:
+        return json.loads(path.read_bytes())
+    except (ValueError, RecursionError):
+        return None
+    except OSError as failure:
+        problem = translate_os_error(failure, where)
+    raise problem  # outside `except`, so that no file name is chained to it
 
 
 def parse_split(cell: str, where: str) -> str:

@@ -7,6 +7,7 @@ import io
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +18,13 @@ from p2pftl import codes
 from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files
 from p2pftl.data.boxes import Boxes
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Cohort, Sample
+from p2pftl.data.cohort import Cohort
+from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts, measure_pixel_mm
 from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import name_file_by_rank
-from p2pftl.data.findings import Reason, count_reasons, explain_omission, make_empty_error
+from p2pftl.data.findings import Notes, Reason, count_reasons
 from p2pftl.data.slice_geometry import place_in_square
-from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.domains import convert_to_grey
 from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
@@ -45,6 +46,7 @@ _FAINT = Reason(
     codes.UNREADABLE_IMAGE,
     "have 16 bits and hardly any contrast in the range of the training images",
 )
+_MASK = Reason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
 
 BOX_COLUMNS = ("class", "score", "left", "top", "right", "bottom")
 
@@ -185,54 +187,57 @@ def _restore_picture_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> B
 
 def _read_slices(path: Path, images: Any, notes: list[str]) -> _Batches:
     """Yield file and frame of DICOM slices, and their pixels, a batch at a time."""
-    reader = FolderReader("skip")
+    reader, size = FolderReader("skip"), images["size"]
     has_many = path.is_dir() or find_archive(path)
+    reader.notes.totals["files"] = 1
     files = reader.list_dicom_files(str(path), None) if has_many else [ListedFile(path, str(path))]
-    file_count = len(files) + len(reader.file_omissions)
-    listed = reader.read_headers(files)
-    slices = reader.check_pixels(listed, images["size"])
-    if not slices:
-        raise make_empty_error("CT slice", reader.omissions, str(path))
-    reasons = [*reader.slice_omissions, *(reason for entry in slices for reason in entry.reasons)]
-    notes += map(str, count_reasons(reader.file_omissions, file_count, "files"))
-    notes += map(str, count_reasons(reasons, len(listed), "slices"))
-    source = Dicom(str(path), images["size"], window=tuple(images["window"]), cache_folder=None)
-    samples = [Sample(str(entry.file.path), entry.header.frame, 0, "") for entry in slices]
-    origins = [
-        _Origin(
-            {"file": str(entry.file.path), "frame": entry.header.frame + 1},
-            partial(_restore_slice_boxes, entry.header, images["size"]),
-        )
-        for entry in slices
-    ]
-    for start in range(0, len(samples), BATCH):
-        yield origins[start : start + BATCH], source.read(samples[start : start + BATCH])
+    slices, is_empty = _decode_slices(reader, files, size), True
+    while batch := [*islice(slices, BATCH)]:
+        origins, facts, pixels = zip(*batch, strict=True)
+        labels, window, is_empty = np.zeros(len(batch), np.int64), tuple(images["window"]), False
+        pixel_mm = measure_pixel_mm(facts, size)
+        yield [*origins], Cohort(np.stack(pixels), labels, "HU", window, pixel_mm)
+    if is_empty:
+        raise reader.notes.make_empty_error("CT slice", str(path))
+    notes += reader.notes.format()
+
+
+def _decode_slices(
+    reader: FolderReader, files: Sequence[ListedFile], size: int
+) -> Iterator[tuple[_Origin, SliceFacts, Array]]:
+    """Yield each usable slice with its pixels, [size, size] int16 HU; a file is decoded once."""
+    for file, group in groupby(reader.read_headers(files), key=lambda entry: entry.file):
+        entries = [*group]
+        with reader.notes.skipping("slices", len(entries)):
+            decoded = SliceDecoder(size).decode(file)
+            for entry in entries:
+                if facts := reader.accept_pixels(entry, decoded.facts):
+                    reader.notes.reasons["slices"] += entry.reasons
+                    row = {"file": str(file.path), "frame": entry.header.frame + 1}
+                    origin = _Origin(row, partial(_restore_slice_boxes, entry.header, size))
+                    yield origin, facts, decoded.arrays["hu"][entry.header.frame]
 
 
 def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
     """Yield the file of each picture, and its pixels."""
-    omissions: list[Reason] = []
-    faint = 0
     found = list_unfolded_files(path) if is_folder(path) else [path]
-    files = select_images(found, str(path), omissions, "skip")
-    total, deep_range = len(files) + len(omissions), images["deep_range"] or (0, 2**16 - 1)
+    own, is_empty = Notes(), True
+    files = select_images(found, str(path), own)
+    own.totals["files"] = len(files) + len(own.reasons["files"])
+    deep_range = images["deep_range"] or (0, 2**16 - 1)
     decoder = PictureDecoder(images["size"], deep_range, images["stretch"])
     for number, file in enumerate(files, 1):
-        try:
+        with own.skipping("files"):
             picture = decoder.decode(ListedFile(file, name_file_by_rank(path, number, len(files))))
-        except DataError as error:
-            omissions.append(explain_omission(error))
-            continue
-        pixels = picture.arrays["grey"]
-        faint += bool(picture.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS)
-        restore = partial(_restore_picture_boxes, picture.facts.size, images["size"])
-        yield (
-            [_Origin({"file": str(file)}, restore)],
-            Cohort(pixels[None], np.zeros(1, np.int64), "grey"),
-        )
-    if len(omissions) == total:
-        raise make_empty_error("picture, which this model was trained on", omissions, str(path))
-    notes += map(str, count_reasons([*omissions, *[_FAINT] * faint], total, "files"))
+            pixels, is_empty = picture.arrays["grey"], False
+            if picture.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS:
+                own.reasons["files"].append(_FAINT)
+            restore = partial(_restore_picture_boxes, picture.facts.size, images["size"])
+            cohort = Cohort(pixels[None], np.zeros(1, np.int64), "grey")
+            yield [_Origin({"file": str(file)}, restore)], cohort
+    if is_empty:
+        raise own.make_empty_error("picture, which this model was trained on", str(path))
+    notes += own.format()
 
 
 def _read_boxes(path: Path, images: Any, notes: list[str]) -> _Batches:
@@ -241,7 +246,7 @@ def _read_boxes(path: Path, images: Any, notes: list[str]) -> _Batches:
     decoder = BoxDecoder((slices, size, size), tuple(images["spacing"]), window)
     for volume, hu, geometry in _read_volumes(path, images, notes):
         box = decoder.fit_box(hu, geometry)[None]
-        origin = _Origin({"file": _name_volume(volume)})
+        origin = _Origin({"file": str(volume.paths[0])})
         yield [origin], Cohort(box, np.zeros(1, np.int64), "HU", window)
 
 
@@ -260,9 +265,7 @@ def _read_volumes(
     if not found:  # nothing is called like a volume that lies beside its masks
         found = [VolumeFiles(str(path), file) for file in niftis]
     elif others := len(niftis) - sum(volume.nifti is not None for volume in found):
-        finder.file_omissions += [
-            Reason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
-        ] * others
+        finder.notes.reasons["files"] += [_MASK] * others
     for volume in found:
         try:
             hu, facts = read_volume(volume)
@@ -271,14 +274,9 @@ def _read_volumes(
             continue
         if finder.check_volumes([volume], [facts], images["window"]):
             yield volume, hu, facts.geometry
-    if not finder.totals["volumes"]:
-        raise make_empty_error("CT volume", finder.omissions, str(path))
-    notes += finder.list_notes()
-
-
-def _name_volume(volume: VolumeFiles) -> str:
-    """Return the NIfTI file of a volume, or the file of its first slice."""
-    return str(volume.nifti or volume.slices[0].file.path)
+    if not finder.volume_count:
+        raise finder.notes.make_empty_error("CT volume", str(path))
+    notes += finder.format_notes()
 
 
 def _segment_volumes(model: TrainedModel, path: Path, masks: Path, result: Predictions) -> None:
@@ -297,5 +295,5 @@ def _segment_volumes(model: TrainedModel, path: Path, masks: Path, result: Predi
         reasons += changes
         ml = geometry.measure_ml(mask, len(names)).tolist()
         sizes = {f"{name} ml": round(ml[k], 2) for k, name in enumerate(names, 1)}
-        result.rows.append({"file": _name_volume(volume), **files, **sizes})
+        result.rows.append({"file": str(volume.paths[0]), **files, **sizes})
     result.notes += map(str, count_reasons(reasons, len(result.rows) - first, "masks"))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
@@ -64,11 +66,7 @@ class SliceFacts:
 
 @dataclass(frozen=True)
 class SliceDecoder(FileDecoder[list[SliceFacts | Fault]]):
-    """Decode the slices in a file to the array "hu", [frames, size, size] int16.
-
-    Attributes:
-        size: side of the images in pixels, after antialiased resampling
-    """
+    """Decode the slices in a file to the array "hu", [frames, size, size] int16, antialiased."""
 
     size: int
     task: ClassVar[str] = "images"
@@ -88,13 +86,19 @@ class SliceDecoder(FileDecoder[list[SliceFacts | Fault]]):
                     continue
                 side_mm = max(header.extent) if header.spacing else 0.0
                 facts.append(
-                    SliceFacts(fingerprint_slice(hu, header, item), tuple(reasons), side_mm)
+                    SliceFacts(fingerprint_slice(hu, header, item.path), tuple(reasons), side_mm)
                 )
                 image[:] = np.rint(fit_into_square(hu, header.extent, self.size, PADDING_HU))
         return Decoded(facts, {"hu": images})
 
 
-def fingerprint_slice(hu: npt.NDArray[np.float32], header: SliceHeader, file: ListedFile) -> bytes:
+def measure_pixel_mm(facts: Iterable[SliceFacts], size: int) -> float:
+    """Return the median side in mm of a pixel of slices resampled to `size`, 0 if unknown."""
+    sides = [own.side_mm / size for own in facts if own.side_mm]
+    return float(np.median(sides)) if sides else 0.0
+
+
+def fingerprint_slice(hu: npt.NDArray[np.float32], header: SliceHeader, file: Path) -> bytes:
     """Return what a slice shares with its copies only; a plain one, only if the UID is the same."""
-    name = f"{header.instance or file.path} {header.frame} {header.patient}"
+    name = f"{header.instance or file} {header.frame} {header.patient}"
     return hash_pixels(hu) + (b"" if is_distinctive(hu) else os.fsencode(name))

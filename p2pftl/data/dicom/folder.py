@@ -11,29 +11,38 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
+from typing import Literal, TypeVar
 
 from p2pftl import codes
 from p2pftl.data.archives import explain_other_file, list_unfolded_files
 from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
-from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder
+from p2pftl.data.cohort import SiteSource
+from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder, SliceFacts
 from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import name_file_by_rank
-from p2pftl.data.findings import Fault, Reason, explain_omission, make_not_a_slice_error
-from p2pftl.data.manifest import Manifest, ManifestRow
+from p2pftl.data.findings import (
+    Fault,
+    Notes,
+    Reason,
+    make_not_a_slice_error,
+    unwrap,
+)
+from p2pftl.data.kernel_table import BuiltInKernel
+from p2pftl.data.manifest import NOT_IN_TABLE, Manifest, ManifestRow
 from p2pftl.errors import DataError
 
 SUFFIXES = frozenset({".dcm", ".dicom", ".ima"})
 _NOT_DICOM = Reason(codes.NOT_DICOM, "left out: not DICOM")
-_NOT_IN_TABLE = Reason(codes.INVALID_LABEL, "left out: no line of the table names them")
+COPY = Reason(codes.DUPLICATE_IMAGE, "left out: copies of other slices")
 _BURNT_IN = Reason(codes.BURNED_IN_TEXT, "are derived and may have text burnt in: look at them")
 _UNSPECIFIED = Reason(
     codes.NOT_HOUNSFIELD, "are taken for HU, as assume_hu says; their header names no unit"
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ListedSlice:
     """A CT slice of a patient.
 
@@ -46,33 +55,26 @@ class ListedSlice:
     file: ListedFile
     header: SliceHeader
     row: ManifestRow | None
+    reasons: tuple[Reason, ...]
     fingerprint: bytes = b""
-    reasons: tuple[Reason, ...] = ()
 
 
 @dataclass
 class FolderReader:
-    """Read a DICOM folder step by step, recording why files and slices are skipped.
+    """Read a DICOM folder step by step; `notes` records why files and slices are skipped.
 
-    Attributes:
-        broken: "refuse" raises the error of a bad file, "skip" counts it
-        assume_hu: whether values of an unspecified unit are taken for HU
-        kernels: name -> group of the kernels that the user has added
-        cache: where headers and pixels are kept; by default nowhere
-        file_omissions, slice_omissions: a reason for each file and each slice that was left out
+    With `broken` "refuse" a step raises the DataError (E3xx) of a bad file. `DicomSource` describes
+    the settings; by default nothing is kept in a cache.
     """
 
     broken: str = "refuse"
     assume_hu: bool = False
     kernels: Mapping[str, KernelGroup] = field(default_factory=dict)
     cache: DecodeCache = field(default_factory=DecodeCache)
-    file_omissions: list[Reason] = field(default_factory=list)
-    slice_omissions: list[Reason] = field(default_factory=list)
+    choice: SeriesChoice = field(default_factory=SeriesChoice)
 
-    @property
-    def omissions(self) -> list[Reason]:
-        """A reason for each file and each slice that was left out."""
-        return [*self.file_omissions, *self.slice_omissions]
+    def __post_init__(self) -> None:
+        self.notes = Notes(self.broken)
 
     def list_dicom_files(self, root: str, manifest: Manifest | None) -> list[ListedFile]:
         """Return the files below `root` that claim to be DICOM, and that the table names.
@@ -92,9 +94,9 @@ class FolderReader:
         for path in paths:
             row = (rows.get(path) or find_row(path.parent)) if rows else None
             if path in others:
-                self.file_omissions += explain_other_file(path, _NOT_DICOM)
+                self.notes.reasons["files"] += explain_other_file(path, _NOT_DICOM)
             elif rows and row is None:
-                self.file_omissions.append(_NOT_IN_TABLE)
+                self.notes.reasons["files"].append(NOT_IN_TABLE)
             else:
                 claims[path] = row
         files = [
@@ -112,6 +114,7 @@ class FolderReader:
         if not files:
             fix = "files end in .dcm, or hold DICM at byte 128; unpack archives other than zip"
             raise _make_no_file_error(root, fix)
+        self.notes.totals["files"] = len(files) + len(self.notes.reasons["files"])
         return files
 
     def find_other_formats(self, paths: Sequence[Path]) -> set[Path]:
@@ -124,22 +127,14 @@ class FolderReader:
         return {file.path for file, claim in zip(unclear, claims, strict=True) if claim is False}
 
     def read_headers(self, files: Sequence[ListedFile]) -> list[ListedSlice]:
-        """Return the CT slices of patients in the files.
-
-        Raises:
-            DataError: E3xx
-        """
+        """Return the CT slices of patients in the files."""
         slices: list[ListedSlice] = []
         for file, headers in zip(files, self._index_headers(files), strict=True):
-            try:
-                if isinstance(headers, DataError):
-                    raise headers
-                self._check_patient_hu(headers, file.where)
-            except DataError as error:
-                self.file_omissions.append(explain_omission(error, self.broken))
-                continue
-            named = map(self._name_kernel, headers)
-            slices += [ListedSlice(file, h, file.row, reasons=_explain_header(h)) for h in named]
+            with self.notes.skipping("files"):
+                self._check_patient_hu(unwrap(headers), file.where)
+                named = map(self._name_kernel, unwrap(headers))
+                slices += [ListedSlice(file, h, file.row, _explain_header(h)) for h in named]
+        self.notes.totals["slices"] += len(slices)
         return slices
 
     def match_ids(self, slices: Sequence[ListedSlice], manifest: Manifest) -> list[ListedSlice]:
@@ -157,49 +152,44 @@ class FolderReader:
                 raise DataError(
                     codes.INVALID_MANIFEST, "no CT slice has this id", where=row.where, fix=fix
                 )
-        self.slice_omissions += [_NOT_IN_TABLE for key in ids if key not in rows]
-        return [
-            replace(s, row=rows[key]) for s, key in zip(slices, ids, strict=True) if key in rows
-        ]
+        self.notes.reasons["slices"] += [NOT_IN_TABLE for key in ids if key not in rows]
+        for entry, key in zip(slices, ids, strict=True):
+            entry.row = rows.get(key)
+        return [entry for entry in slices if entry.row]
 
-    def choose_series(
-        self, slices: Sequence[ListedSlice], choice: SeriesChoice
-    ) -> list[ListedSlice]:
+    def choose_series(self, slices: Sequence[ListedSlice]) -> list[ListedSlice]:
         """Return the slices of the series that `choice` wants."""
         groups = group_by_series(slices)
-        verdicts = choice.judge_series([[entry.header for entry in group] for group in groups])
+        verdicts = self.choice.judge_series([[entry.header for entry in own] for own in groups])
         chosen: list[ListedSlice] = []
         for group, verdict in zip(groups, verdicts, strict=True):
             if verdict:
-                self.slice_omissions += [verdict] * len(group)
-            else:
-                guess = choice.explain_guess(group[0].header)
-                chosen += [replace(entry, reasons=(*entry.reasons, *guess)) for entry in group]
+                self.notes.reasons["slices"] += [verdict] * len(group)
+                continue
+            guess = tuple(self.choice.explain_guess(group[0].header))
+            for entry in group:
+                entry.reasons += guess
+            chosen += group
         return chosen
 
     def check_pixels(self, slices: Sequence[ListedSlice], size: int) -> list[ListedSlice]:
-        """Return the slices whose pixels can be read and are not blank, with their fingerprints.
-
-        Args:
-            size: side in pixels at which the cache keeps the images
-
-        Raises:
-            DataError: E3xx
-        """
+        """Return the slices that `accept_pixels` accepts; the cache keeps them at `size` pixels."""
         files = {entry.file.path: entry.file for entry in slices}
         results = self.cache.index(SliceDecoder(size), [*files.values()])
-        by_path, sound = dict(zip(files, results, strict=True)), []
-        for entry in slices:
-            frames = by_path[entry.file.path]
-            facts = frames if isinstance(frames, DataError) else frames[entry.header.frame]
-            if isinstance(facts, Fault):
-                facts = facts.to_error(entry.file.where)
-            if isinstance(facts, DataError):
-                self.slice_omissions.append(explain_omission(facts, self.broken))
-            else:
-                reasons = (*entry.reasons, *facts.reasons)
-                sound.append(replace(entry, fingerprint=facts.fingerprint, reasons=reasons))
-        return sound
+        by_path = dict(zip(files, results, strict=True))
+        return [entry for entry in slices if self.accept_pixels(entry, by_path[entry.file.path])]
+
+    def accept_pixels(
+        self, entry: ListedSlice, frames: Sequence[SliceFacts | Fault] | DataError
+    ) -> SliceFacts | None:
+        """Complete a slice from what decoding its file has shown; None if it is bad or blank."""
+        facts = frames if isinstance(frames, DataError) else frames[entry.header.frame]
+        if isinstance(facts, SliceFacts):
+            entry.fingerprint, entry.reasons = facts.fingerprint, entry.reasons + facts.reasons
+            return facts
+        error = facts.to_error(entry.file.where) if isinstance(facts, Fault) else facts
+        self.notes.leave_out("slices", error)
+        return None
 
     def _index_headers(self, files: Sequence[ListedFile]) -> list[list[SliceHeader] | DataError]:
         return self.cache.index(HeaderDecoder(), files)
@@ -218,6 +208,31 @@ class FolderReader:
                 where=where,
                 fix="if you know that the values are HU, set assume_hu: true; else broken: skip",
             )
+
+
+_Reader = TypeVar("_Reader", bound=FolderReader)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DicomSource(SiteSource):
+    """Base of the data sources that read DICOM files.
+
+    Attributes:
+        series: which series of a study are used; null: all
+        kernels: name in DICOM headers -> group, for kernels that are not known or not grouped right
+        broken: refuse the folder if one file is bad, or skip bad files and count them. Sound files
+            of another kind, such as scouts, are always left out and counted.
+        assume_hu: take values for HU whose header says that their unit is unspecified
+    """
+
+    series: SeriesChoice | None = None
+    kernels: dict[str, BuiltInKernel] = field(default_factory=dict)
+    broken: Literal["refuse", "skip"] = "refuse"
+    assume_hu: bool = False
+
+    def _make_reader(self, kind: type[_Reader]) -> _Reader:
+        choice = self.series or SeriesChoice()
+        return kind(self.broken, self.assume_hu, self.kernels, self.open_cache(), choice)
 
 
 def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:

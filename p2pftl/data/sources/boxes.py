@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 from xml.etree import ElementTree
 
 import numpy as np
@@ -18,35 +17,58 @@ from p2pftl import codes
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import check_missing_names
-from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
+from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource, Window
 from p2pftl.data.dicom.decoders import HeaderDecoder
-from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
-from p2pftl.data.files import check_regular_file, translate_os_error
-from p2pftl.data.findings import Finding, Reason, count_reasons, explain_omission, make_empty_error
-from p2pftl.data.kernel_table import BuiltInKernel
-from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
+from p2pftl.data.findings import (
+    Notes,
+    Reason,
+    unwrap,
+)
+from p2pftl.data.patients import hash_samples
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.slice_geometry import Turn, place_in_square
+from p2pftl.data.sources.coco_file import CocoImage, read_coco_file
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.image_file import ImageFacts
-from p2pftl.data.sources.images import Images, explain_images
+from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.listing import (
+    ListedItem,
+    build_catalogue,
+    explain_missing_patients,
+    pseudonymize_patients,
+)
 from p2pftl.errors import DataError, suggest_name
 
-VOC_CAP, COCO_CAP = 2**20, 64 * 2**20  # bytes
-Folds = Annotated[int, Interval(ge=0, le=1000)]
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
-_NO_PATIENTS = Finding(
-    codes.PATIENT_IDENTITY,
-    "no patients are named, so single images are split; if several are of one patient, scores are"
-    ' optimistic: add "patient" to the images of the COCO file',
-)
+_NO_PATIENTS = explain_missing_patients('add "patient" to the images of the COCO file')
+_VOC_EDGES = ("xmin", "ymin", "xmax", "ymax")
 _STRETCHED = Reason(codes.IMAGE_CONVERTED, "stretched, with their boxes: not square")
 
 
 @dataclass(frozen=True)
-class DicomBoxes(SiteSource):
+class _BoxSource(SiteSource):
+    """Base of the data sources of images with boxes.
+
+    Attributes:
+        folds: number of folds for cross-validation over patients; 0: random test patients
+        fold: number of the fold that is the test set, from 1
+    """
+
+    folds: Annotated[int, Interval(ge=0, le=1000)] = field(default=0, kw_only=True)
+    fold: Annotated[int, Ge(1)] = field(default=1, kw_only=True)
+    has_boxes: ClassVar[bool] = True
+
+    def _hold_out_fold(self, catalogue: Catalogue, contents: Sequence[object]) -> Catalogue:
+        """Return the catalogue with its test fold; `contents` are as for `hash_samples`."""
+        samples = mark_test_fold(catalogue.samples, self.folds, self.fold)
+        return replace(catalogue, samples=samples, checksum=hash_samples(samples, contents))
+
+
+@dataclass(frozen=True)
+class DicomBoxes(_BoxSource, DicomSource):
     """CT slices in DICOM files with lesion boxes in Pascal VOC files.
 
     A slice without a Pascal VOC file has no lesion.
@@ -59,8 +81,6 @@ class DicomBoxes(SiteSource):
         block: number of neighbouring slice positions that the split keeps together; null: a
             patient is never divided (see `dicom`)
         window: (centre, width) in HU
-        folds: number of folds for cross-validation over patients; 0: random test patients
-        fold: number of the fold that is the test set, from 1
         series, kernels, broken, assume_hu: see `dicom`
     """
 
@@ -69,13 +89,6 @@ class DicomBoxes(SiteSource):
     size: Annotated[int, Interval(ge=64, le=512)] = 256
     block: Annotated[int, Ge(1)] | None = None
     window: Window = (-550.0, 1500.0)
-    folds: Folds = 0
-    fold: Annotated[int, Ge(1)] = 1
-    series: SeriesChoice | None = None
-    kernels: dict[str, BuiltInKernel] = field(default_factory=dict)
-    broken: Literal["refuse", "skip"] = "refuse"
-    assume_hu: bool = False
-    has_boxes: ClassVar[bool] = True
 
     def get_declared_classes(self) -> tuple[str, ...]:
         return self._slices.get_declared_classes()
@@ -87,9 +100,8 @@ class DicomBoxes(SiteSource):
             DataError: E301..E327, E333; E304 if the test fold is empty
         """
         catalogue = self._slices.list_samples(scanners, seed)
-        samples = mark_test_fold(catalogue.samples, self.folds, self.fold)
-        contents = [(catalogue.checksum, boxes.tolist()) for boxes in self._read_boxes(samples)]
-        return replace(catalogue, samples=samples, checksum=hash_samples(samples, contents))
+        boxes = self._read_boxes(catalogue.samples)
+        return self._hold_out_fold(catalogue, [(catalogue.checksum, own.tolist()) for own in boxes])
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] int16 HU.
@@ -99,15 +111,8 @@ class DicomBoxes(SiteSource):
         """
         cohort, boxes = self._slices.read(samples), self._read_boxes(samples)
         kinds = tuple(np.ones(len(image_boxes), np.int64) for image_boxes in boxes)
-        return BoxCohort(
-            cohort.pixels,
-            label_images(kinds),
-            "HU",
-            cohort.window,
-            cohort.pixel_mm,
-            boxes=tuple(boxes),
-            kinds=kinds,
-        )
+        described = vars(cohort) | {"labels": label_images(kinds)}
+        return BoxCohort(**described, boxes=tuple(boxes), kinds=kinds)
 
     def _read_boxes(self, samples: Sequence[Sample]) -> list[Boxes]:
         """Return the boxes [k, 4] of each sample, in pixels of the resampled slice."""
@@ -130,24 +135,12 @@ class DicomBoxes(SiteSource):
 
     @property
     def _slices(self) -> Dicom:
-        return Dicom(
-            self.path,
-            self.size,
-            "boxes",
-            boxes=self.boxes,
-            block=self.block,
-            series=self.series,
-            kernels=self.kernels,
-            broken=self.broken,
-            assume_hu=self.assume_hu,
-            window=self.window,
-            at_site=self.at_site,
-            cache_folder=self.cache_folder,
-        )
+        shared = {key.name for key in fields(Dicom)} & {key.name for key in fields(self)}
+        return Dicom(label="boxes", **{key: getattr(self, key) for key in shared})
 
 
 @dataclass(frozen=True)
-class CocoBoxes(SiteSource):
+class CocoBoxes(_BoxSource):
     """Image files with the boxes of a COCO file.
 
     Images become 8-bit grey and are resampled (not cropped) to a square. If the entries of the
@@ -160,8 +153,6 @@ class CocoBoxes(SiteSource):
         classes: names of the categories to detect, in label order; default: all, in the order of
             the file
         size: side of the images in pixels
-        folds: number of folds for cross-validation over patients; 0: random test patients
-        fold: number of the fold that is the test set, from 1
         exif: what the boxes were drawn on, where a picture has an EXIF tag that turns it: the
             upright picture, or the stored one. auto: tell it by width and height in the COCO file,
             and refuse a picture of which they do not tell it.
@@ -172,19 +163,16 @@ class CocoBoxes(SiteSource):
     annotations: str
     classes: tuple[str, ...] = ()
     size: Annotated[int, Interval(ge=64, le=512)] = 256
-    folds: Folds = 0
-    fold: Annotated[int, Ge(1)] = 1
     exif: Literal["auto", "upright", "stored"] = "auto"
     window: Window | None = None
     broken: Literal["refuse", "skip"] = "refuse"
-    has_boxes: ClassVar[bool] = True
 
     def get_declared_classes(self) -> tuple[str, ...]:
         return (NO_BOX_CLASS, *self.classes) if self.classes else ()
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
         """Return the classes of all boxes, and 0: every image has background."""
-        images = self._list_images()[1]
+        images = read_coco_file(self.annotations, self.classes)[1]
         return {0, *(kind for sample in samples for kind in images[sample.index].kinds)}
 
     def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
@@ -193,7 +181,7 @@ class CocoBoxes(SiteSource):
         Raises:
             DataError: E301, E307, E308, E330, E333; E304 if the test fold is empty
         """
-        categories, listed = self._list_images()
+        categories, listed = read_coco_file(self.annotations, self.classes)
         classes = self.classes or categories
         missing = [name for name in classes if name not in categories]
         if self.at_site:
@@ -206,50 +194,26 @@ class CocoBoxes(SiteSource):
                 where=self.annotations,
                 fix=suggest_name(missing[0], categories),
             )
-        folder, files = Path(self.path).expanduser(), self._list_files(listed, len(listed))
-        pictures = self.open_cache().index(self._pictures.decoder, files)
-        images, facts, omissions, turns = [], [], [], []
-        for image, file, picture in zip(listed, files, pictures, strict=True):
-            try:
-                if isinstance(picture, DataError):
-                    raise picture
+        files, notes = self._list_files(listed, len(listed)), Notes(self.broken)
+        notes.totals["files"], items, facts = len(files), [], []
+        results = self.open_cache().index(self._pictures.decoder, files)
+        for image, file, result in zip(listed, files, results, strict=True):
+            with notes.skipping("files"):
+                picture = unwrap(result)
                 turn = self._find_box_turn(image, picture, file.where)
                 if picture.turn != Turn() and image.kinds:
-                    turns.append(self._explain_box_turn(turn))
+                    notes.reasons["images"].append(self._explain_box_turn(turn))
+                items.append(_make_item(image, file, picture.fingerprint))
                 facts.append(picture)
-                images.append(image)
-            except DataError as error:
-                omissions.append(explain_omission(error, self.broken))
-        if not images:
-            raise make_empty_error("image", omissions, self.annotations)
-        self._pictures.check_contrast(facts, self.path)
-        findings = (
-            *count_reasons(omissions, len(listed), "files"),
-            *count_reasons([*explain_images(facts, _STRETCHED), *turns], len(images), "images"),
-        )
-        has_patients = any(image.lasting_name != image.file for image in images)
-        findings += () if has_patients else (_NO_PATIENTS,)
-        links = [image.fingerprint for image in facts]
-        keys = pseudonymize_keys(merge_keys([image.patient for image in images], links))
-        samples = tuple(
-            Sample(str(folder / image.file), image.index, min(image.kinds, default=0), key)
-            for image, key in zip(images, keys, strict=True)
-        )
-        samples = mark_test_fold(samples, self.folds, self.fold)
-        boxes = [(image.width, image.height, image.edges, image.kinds) for image in images]
-        return Catalogue(
-            samples,
-            (NO_BOX_CLASS, *classes),
-            synthetic=False,
-            unit="grey",
-            notes=tuple(map(str, findings)),
-            group="patient" if has_patients else "image",
-            checksum=hash_samples(samples, zip(links, boxes, strict=True)),
-            identities=tuple(
-                make_identity([image.lasting_name], [link])
-                for image, link in zip(images, links, strict=True)
-            ),
-        )
+        if not items:
+            raise notes.make_empty_error("image", self.annotations)
+        self._pictures.check_images(facts, _STRETCHED, self.path, notes)
+        has_patients = any(listed[item.index].patient is not None for item in items)
+        notes.findings += [] if has_patients else [_NO_PATIENTS]
+        pseudonymize_patients(items)
+        group: Group = "patient" if has_patients else "image"
+        catalogue = build_catalogue(items, (NO_BOX_CLASS, *classes), "grey", notes.format(), group)
+        return self._hold_out_fold(catalogue, [item.content for item in items])
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] uint8.
@@ -257,30 +221,26 @@ class CocoBoxes(SiteSource):
         Raises:
             DataError: E3xx
         """
-        listed = self._list_images()[1]
+        listed = read_coco_file(self.annotations, self.classes)[1]
         images = [listed[sample.index] for sample in samples]
-        files, cache = self._list_files(images, len(listed)), self.open_cache()
-        pixels = cache.allocate((len(samples), self.size, self.size), np.uint8)
-        boxes, kinds, side = [], [], np.float32(self.size)
-        for row, picture in enumerate(cache.load(self._pictures.decoder, files)):
-            image, where = images[row], files[row].where
-            pixels[row] = picture.arrays["grey"]
-            turn = self._find_box_turn(image, picture.facts, where)
-            edges = _scale_boxes(image.edges, (image.width, image.height), self.size, where)
+        files = self._list_files(images, len(listed))
+        pixels, facts = self._pictures.read_files(files)
+        boxes, side = [], np.float32(self.size)
+        for image, file, picture in zip(images, files, facts, strict=True):
+            turn = self._find_box_turn(image, picture, file.where)
+            edges = _scale_boxes(image.edges, (image.width, image.height), self.size, file.where)
             boxes.append(edges if turn == Turn() else turn.turn_boxes(edges / side) * side)
-            kinds.append(np.array(image.kinds, np.int64))
-        return BoxCohort(
-            pixels, label_images(kinds), "grey", boxes=tuple(boxes), kinds=tuple(kinds)
-        )
+        kinds = tuple(np.array(image.kinds, np.int64) for image in images)
+        return BoxCohort(pixels, label_images(kinds), "grey", boxes=tuple(boxes), kinds=kinds)
 
-    def _list_files(self, images: Sequence[_CocoImage], total: int) -> list[ListedFile]:
+    def _list_files(self, images: Sequence[CocoImage], total: int) -> list[ListedFile]:
         folder, table = Path(self.path).expanduser(), self.annotations
         return [
             ListedFile(folder / image.file, f"{table}: image {image.index + 1} of {total}")
             for image in images
         ]
 
-    def _find_box_turn(self, image: _CocoImage, picture: ImageFacts, where: str) -> Turn:
+    def _find_box_turn(self, image: CocoImage, picture: ImageFacts, where: str) -> Turn:
         """Return what brings the boxes of an image onto its upright picture.
 
         COCO does not say whether boxes heed the EXIF tag, and tools differ.
@@ -324,40 +284,12 @@ class CocoBoxes(SiteSource):
     def _pictures(self) -> Images:
         return Images(self.path, size=self.size, window=self.window, cache_folder=self.cache_folder)
 
-    def _list_images(self) -> tuple[tuple[str, ...], list[_CocoImage]]:
-        """Return the names of the categories, and all images in the order of the file."""
-        document = _read_coco_file(self.annotations)
-        with suppress(KeyError, TypeError, ValueError, AttributeError, OverflowError):
-            names = {int(entry["id"]): str(entry["name"]) for entry in document["categories"]}
-            classes = self.classes or tuple(names.values())
-            kinds = {key: classes.index(name) + 1 for key, name in names.items() if name in classes}
-            images = {
-                int(entry["id"]): _CocoImage.parse(entry, index)
-                for index, entry in enumerate(document["images"])
-            }
-            if len(images) < len(document["images"]):  # an id twice
-                raise ValueError
-            for entry in document["annotations"]:
-                kind = kinds.get(int(entry["category_id"]))
-                images[int(entry["image_id"])].add_box(entry["bbox"], kind)
-            return tuple(names.values()), list(images.values())
-        raise DataError(
-            codes.INVALID_LABEL,
-            "is not a COCO file of boxes",
-            where=self.annotations,
-            fix="export the boxes again",
-        )
-
 
 def mark_test_fold(samples: Sequence[Sample], folds: int, fold: int) -> tuple[Sample, ...]:
     """Return the samples with `split` set to "test" in one fold, and to "" in the others.
 
     The patients of each class go to the folds in turn, in the given order. The class of a patient
-    is the highest label of its images.
-
-    Args:
-        folds: number of folds; 0 returns the samples unchanged
-        fold: number of the test fold, from 1
+    is the highest label of its images. `fold` counts from 1; without `folds` nothing is changed.
 
     Raises:
         DataError: E304 if the test fold has no patient, or all of them
@@ -380,96 +312,33 @@ def mark_test_fold(samples: Sequence[Sample], folds: int, fold: int) -> tuple[Sa
     )
 
 
-@dataclass(frozen=True)
-class _CocoImage:
-    """One image of a COCO file, with its boxes.
-
-    Attributes:
-        file: path relative to the folder of the images
-        index: position in the COCO file
-        width, height: size in pixels
-        patient: patient key; a key of its own if the file has none
-        edges: left, top, right, bottom of each box in pixels of the file
-        kinds: class of each box, from 1
-    """
-
-    file: str
-    index: int
-    width: float
-    height: float
-    patient: str
-    edges: list[tuple[float, float, float, float]]
-    kinds: list[int]
-
-    @property
-    def lasting_name(self) -> str:
-        """Name of the patient that does not depend on the other images."""
-        return self.file if self.patient == f"image {self.index}" else self.patient
-
-    def add_box(self, box: Sequence[float], kind: int | None) -> None:
-        """Add a box (left, top, width, height), unless `kind` is None."""
-        left, top, width, height = map(float, box)
-        if kind:
-            self.edges.append((left, top, left + width, top + height))
-            self.kinds.append(kind)
-
-    @classmethod
-    def parse(cls, entry: Mapping[str, Any], index: int) -> _CocoImage:
-        file, width, height = str(entry["file_name"]), float(entry["width"]), float(entry["height"])
-        if ".." in Path(file).parts or Path(file).is_absolute() or min(width, height) < 1:
-            raise ValueError
-        return cls(file, index, width, height, str(entry.get("patient", f"image {index}")), [], [])
-
-
-def _read_coco_file(path: str) -> Mapping[str, Any]:
-    problem: DataError | None = None
-    try:
-        if check_regular_file(Path(path).expanduser(), path) > COCO_CAP:
-            raise DataError(codes.INVALID_LABEL, f"is larger than {COCO_CAP >> 20} MB", where=path)
-        document: Mapping[str, Any] = json.loads(Path(path).expanduser().read_bytes())
-    except OSError as failure:
-        problem = translate_os_error(failure, path)
-    except (ValueError, RecursionError):
-        problem = DataError(
-            codes.INVALID_LABEL,
-            "is not a COCO file of boxes",
-            where=path,
-            fix="export the boxes again",
-        )
-    if problem:
-        raise problem
-    return document
+def _make_item(image: CocoImage, file: ListedFile, fingerprint: bytes) -> ListedItem:
+    return ListedItem(
+        file.path,
+        image.index,
+        file.where,
+        fingerprints=(fingerprint,),
+        content=(fingerprint, (image.width, image.height, image.edges, image.kinds)),
+        patient=f"image {image.index}" if image.patient is None else image.patient,
+        names=(image.file if image.patient is None else image.patient,),
+        label=min(image.kinds, default=0),
+    )
 
 
 def _read_voc_boxes(path: Path, header: SliceHeader, folder: str, size: int) -> Boxes:
-    """Read the boxes of a Pascal VOC file, turned and scaled as their slice is."""
-    where = f"{folder}: an annotation"
-    problem = DataError(
-        codes.INVALID_LABEL, "is not a Pascal VOC file", where=folder, fix="export the boxes again"
-    )
-    if check_regular_file(path, where) > VOC_CAP:
-        raise problem
-    edges: list[tuple[float, float, float, float]] = []
-    try:
-        text = path.read_bytes()
-        if b"<!DOCTYPE" in text or b"<!ENTITY" in text:  # entities can expand to GBs
-            raise ValueError
-        for box in ElementTree.fromstring(text).findall("object/bndbox"):
-            left, top, right, bottom = (
-                float(box.findtext(name) or "") for name in ("xmin", "ymin", "xmax", "ymax")
-            )
-            # pixels count from 1 in Pascal VOC, and the last one belongs to the box
-            edges.append((left - 1, top - 1, right, bottom))
-    except OSError as failure:
-        problem = translate_os_error(failure, where)
-    except (ElementTree.ParseError, ValueError):
-        pass
-    else:
+    """Read a file that `find_boxed_slices` has checked; turn and scale boxes as their slice is."""
+    with suppress(OSError, ElementTree.ParseError, ValueError):
+        found = ElementTree.fromstring(path.read_bytes()).findall("object/bndbox")
+        corners = [[float(box.findtext(name) or "") for name in _VOC_EDGES] for box in found]
+        # pixels count from 1 in Pascal VOC, and the last one belongs to the box
+        edges = [(left - 1, top - 1, right, bottom) for left, top, right, bottom in corners]
         shares = _scale_boxes(edges, (header.columns, header.rows), 1, folder)
         top, left, rows, columns = place_in_square(header.extent, size)
         boxes = header.turn.turn_boxes(shares) * (columns, rows, columns, rows)
         return (boxes + (left, top) * 2).astype(np.float32)
-    raise problem
+    raise DataError(
+        codes.INVALID_LABEL, "is not a Pascal VOC file", where=folder, fix="export the boxes again"
+    )
 
 
 def _scale_boxes(
@@ -478,12 +347,7 @@ def _scale_boxes(
     size: int,
     where: str,
 ) -> Boxes:
-    """Clip boxes to their image and scale them to an image of `size` pixels.
-
-    Args:
-        edges: left, top, right, bottom of each box
-        size: side of the scaled image in pixels
-        where: file of the boxes, for error messages
+    """Clip boxes (left, top, right, bottom) to their image, and scale that to `size` pixels.
 
     Raises:
         DataError: E333 if a box is empty or outside the image

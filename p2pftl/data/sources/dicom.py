@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
@@ -16,44 +16,45 @@ from annotated_types import Ge, Interval
 
 from p2pftl import codes
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.class_names import number_classes, unify_spellings
-from p2pftl.data.cohort import Catalogue, Cohort, Sample, SiteSource, Survey, Window, stack_targets
-from p2pftl.data.dicom.decoders import SliceDecoder
-from p2pftl.data.dicom.folder import FolderReader, ListedSlice, group_by_series
+from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
+from p2pftl.data.dicom.decoders import SliceDecoder, measure_pixel_mm
+from p2pftl.data.dicom.folder import COPY, DicomSource, FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
 from p2pftl.data.dicom.patient_ids import SHARED_ID, drop_institution, identify_patients
-from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
 from p2pftl.data.findings import (
     Fault,
     Finding,
+    Notes,
     Reason,
     count_reasons,
-    explain_omission,
-    make_empty_error,
 )
-from p2pftl.data.kernel_table import BuiltInKernel
-from p2pftl.data.manifest import Manifest, check_has_table, find_amounts, read_manifest
-from p2pftl.data.patients import (
-    hash_samples,
-    make_identity,
-    merge_keys,
-    pseudonymize_keys,
-)
+from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.slice_geometry import find_plane, place_in_square
+from p2pftl.data.sources.listing import (
+    NO_ROW,
+    ListedItem,
+    build_catalogue,
+    find_originals,
+    number_labels,
+    pseudonymize_patients,
+    unify_labels,
+)
 from p2pftl.errors import DataError
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
+_FOREIGN_COPY = Reason(COPY.code, f"{COPY.text} under another id; the two count as one patient")
 _LOST = Fault(codes.FRAME_COUNT_MISMATCH, "has lost slices", "run again", is_other_kind=False)
 
+_Pair = tuple[ListedItem, ListedSlice]
 LabelSource = Literal["manifest", "boxes", "manufacturer", "kernel", "kernel_group"]
 
 
 @dataclass(frozen=True)
-class Dicom(SiteSource):
+class Dicom(DicomSource):
     """The CT slices under `path`, as Hounsfield units.
 
     Attributes:
@@ -72,11 +73,6 @@ class Dicom(SiteSource):
         block: number of neighbouring slice positions that the split keeps together, for scanners
             with a single patient. Neighbouring slices are alike, so scores become optimistic.
             null: a patient is never divided.
-        series: which series of a study are used; null: all
-        kernels: name in DICOM headers -> group, for kernels that are not known or not grouped right
-        broken: refuse the folder if one file is bad, or skip bad files and count them. Sound files
-            of another kind, such as scouts, are always left out and counted.
-        assume_hu: take values for HU whose header says that their unit is unspecified
         window: (centre, width) in HU
     """
 
@@ -88,10 +84,6 @@ class Dicom(SiteSource):
     targets: tuple[str, ...] = ()
     boxes: str | None = None
     block: Annotated[int, Ge(1)] | None = None
-    series: SeriesChoice | None = None
-    kernels: dict[str, BuiltInKernel] = field(default_factory=dict)
-    broken: Literal["refuse", "skip"] = "refuse"
-    assume_hu: bool = False
     window: Window = (-550.0, 1500.0)
 
     def get_declared_classes(self) -> tuple[str, ...]:
@@ -105,56 +97,36 @@ class Dicom(SiteSource):
         Raises:
             DataError: E301..E334
         """
-        return self.survey().annotate_catalogue()
-
-    def survey(self) -> Survey:
-        """Return the catalogue, and all that was left out, changed, guessed or is in doubt."""
         check_has_table(self.targets, self.manifest)
         manifest = None
         if self.manifest:
             manifest = read_manifest(
                 self.manifest, self.path, self.targets, allow_ids=True, at_site=self.at_site
             )
-        label = self._resolve_label_source()
-        reader = FolderReader(self.broken, self.assume_hu, self.kernels, self.open_cache())
-        files = reader.list_dicom_files(self.path, manifest)
-        file_count = len(files) + len(reader.file_omissions)
-        # by their ids, so that the names of the files do not decide which of two copies stays
-        slices = sorted(reader.read_headers(files), key=_IDS)
-        slice_count = len(slices)
+        label, reader = self._resolve_label_source(), self._make_reader(FolderReader)
+        notes = reader.notes
+        slices = reader.read_headers(reader.list_dicom_files(self.path, manifest))
+        slices.sort(key=_IDS)  # so that the names of files do not decide which of two copies stays
         if manifest and manifest.id_field:
             slices = reader.match_ids(slices, manifest)
-        slices = reader.choose_series(slices, self.series or SeriesChoice())
-        slices = reader.check_pixels(slices, self.size)
-        names, slices = self._label_slices(label, slices, reader)
-        if not slices:
-            raise make_empty_error("CT slice", reader.omissions, self.path)
-        names, findings = self._unify_labels(label, names, slices)
-        keys, guesses = _find_patients(slices, manifest)
-        kept = _drop_copies(slices, names, keys, reader.slice_omissions)
-        patients = pseudonymize_keys(merge_keys(keys, [s.fingerprint for s in slices]))
-        kept.sort(key=lambda k: (patients[k], *_slice_sort_key(slices[k].header)))
-        slices = [slices[k] for k in kept]
-        catalogue = self._build_catalogue(
-            label, slices, [names[k] for k in kept], [patients[k] for k in kept]
-        )
-        identities = tuple(  # blocks divide a patient on purpose
-            make_identity([] if self.block else [drop_institution(keys[k])], [entry.fingerprint])
-            for k, entry in zip(kept, slices, strict=True)
-        )
+        slices = reader.check_pixels(reader.choose_series(slices), self.size)
+        pairs = self._list_items(label, slices, manifest, notes)
+        if label == "manifest":
+            notes.findings += unify_labels([item for item, _ in pairs], self, "slices")
+        pairs = _drop_copies(pairs, notes)
+        pairs.sort(key=lambda pair: (pair[0].patient, *_slice_sort_key(pair[1].header)))
+        items, slices = [item for item, _ in pairs], [entry for _, entry in pairs]
+        classes = number_labels(items, self, self.path)
+        self._note_series(slices, notes)
+        if self.block:
+            _divide_into_blocks(items, slices, self.block, notes)
+        if manifest:
+            _note_unused_lines(manifest, slices, notes)
+        if label == "boxes":
+            _note_unused_boxes(self.boxes or "", slices, notes)
         changes = [reason for entry in slices for reason in self._explain_slice(entry)]
-        return Survey(
-            replace(catalogue, identities=identities),
-            (
-                *count_reasons(reader.file_omissions, file_count, "files"),
-                *count_reasons([*reader.slice_omissions, *guesses], slice_count, "slices"),
-                *count_reasons(changes, slice_count, "slices"),
-                *findings,
-                *self._check_series(slices),
-                *_check_table(manifest, slices),
-                *(_check_boxes(self.boxes or "", slices) if label == "boxes" else ()),
-            ),
-        )
+        texts = notes.format(count_reasons(changes, notes.totals["slices"], "slices"))
+        return build_catalogue(items, classes, "HU", texts, "block" if self.block else "patient")
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read pixels as [N, size, size] int16 HU; `pixel_mm` is the median over the slices.
@@ -171,7 +143,7 @@ class Dicom(SiteSource):
             )
             for file, rows in rows_by_file.items()
         ]
-        cache, sides = self.open_cache(), list[float]()
+        cache, found = self.open_cache(), []
         pixels = cache.allocate((len(samples), self.size, self.size), np.int16)
         decoded_files = cache.load(SliceDecoder(self.size), files)
         for file, rows, decoded in zip(files, rows_by_file.values(), decoded_files, strict=True):
@@ -181,11 +153,9 @@ class Dicom(SiteSource):
                 if isinstance(facts, Fault):
                     raise facts.to_error(file.where)
                 pixels[row] = decoded.arrays["hu"][frame]
-                sides += [facts.side_mm / self.size] if facts.side_mm else []
-        labels = np.array([sample.label for sample in samples], np.int64)
-        pixel_mm = float(np.median(sides)) if sides else 0.0
-        targets = stack_targets(samples)
-        return Cohort(pixels, labels, "HU", self.window, pixel_mm, targets, self.targets)
+                found.append(facts)
+        pixel_mm = measure_pixel_mm(found, self.size)
+        return self._make_cohort(samples, pixels, "HU", window=self.window, pixel_mm=pixel_mm)
 
     def _resolve_label_source(self) -> LabelSource:
         if self.targets and self.label not in (None, "manifest"):
@@ -208,21 +178,27 @@ class Dicom(SiteSource):
             fix="give manifest, boxes, or label: kernel_group, kernel or manufacturer",
         )
 
-    def _label_slices(
-        self, label: LabelSource, slices: Sequence[ListedSlice], reader: FolderReader
-    ) -> tuple[list[str], list[ListedSlice]]:
-        """Return the class names of the slices that have one, and those slices."""
-        names = self._read_labels(label, slices) if not self.targets else ["-"] * len(slices)
-        for name, entry in zip(names, slices, strict=True):
-            if not name:
-                other = "name its boxes UID_FRAME.xml" if label == "boxes" else "use a manifest"
-                fix = f"{other}, or set broken: skip"
-                error = DataError(
-                    codes.INVALID_LABEL, f"{label} gives no label", where=entry.file.where, fix=fix
-                )
-                reader.slice_omissions.append(explain_omission(error, self.broken))
-        kept = [k for k, name in enumerate(names) if name]
-        return [names[k] for k in kept], [slices[k] for k in kept]
+    def _list_items(
+        self,
+        label: LabelSource,
+        slices: Sequence[ListedSlice],
+        manifest: Manifest | None,
+        notes: Notes,
+    ) -> list[_Pair]:
+        """Return the slices that have a class or targets, each with its item."""
+        labelled = []
+        for entry, name in zip(slices, self._read_labels(label, slices), strict=True):
+            if name or self.targets:
+                labelled.append((entry, name))
+                continue
+            other = "name its boxes UID_FRAME.xml" if label == "boxes" else "use a manifest"
+            problem, fix = f"{label} gives no label", f"{other}, or set broken: skip"
+            error = DataError(codes.INVALID_LABEL, problem, where=entry.file.where, fix=fix)
+            notes.leave_out("slices", error)
+        if not labelled:
+            raise notes.make_empty_error("CT slice", self.path)
+        keys = _find_patients([entry for entry, _ in labelled], manifest, notes)
+        return [(_make_item(*own, key), own[0]) for own, key in zip(labelled, keys, strict=True)]
 
     def _read_labels(self, label: LabelSource, slices: Sequence[ListedSlice]) -> list[str]:
         headers = [entry.header for entry in slices]
@@ -240,45 +216,6 @@ class Dicom(SiteSource):
             return ["" if header.kernel == UNKNOWN_KERNEL else header.scanner for header in headers]
         groups = [header.kernel_group for header in headers]
         return ["" if group == "unknown" else group for group in groups]
-
-    def _unify_labels(
-        self, label: LabelSource, names: list[str], slices: Sequence[ListedSlice]
-    ) -> tuple[list[str], tuple[Finding, ...]]:
-        if label != "manifest" or self.targets:
-            return names, ()
-        sites = [entry.row.scanner if entry.row else "" for entry in slices]
-        return unify_spellings(names, sites, self.classes, "slices")
-
-    def _build_catalogue(
-        self,
-        label: LabelSource,
-        slices: Sequence[ListedSlice],
-        names: Sequence[str],
-        patients: Sequence[str],
-    ) -> Catalogue:
-        classes, numbers = self.targets, [0] * len(slices)
-        if not self.targets:
-            order = self.get_declared_classes()
-            places = [entry.file.where for entry in slices]
-            classes, numbers = number_classes(names, order, places, self.path, self.at_site)
-        if self.block:
-            patients = _group_slice_blocks([s.header for s in slices], patients, self.block)
-        samples = tuple(
-            Sample(
-                file=str(entry.file.path),
-                index=entry.header.frame,
-                label=number,
-                patient=patient,
-                scanner=(entry.row and entry.row.scanner) or entry.header.scanner,
-                split=entry.row.split if entry.row else "",
-                targets=entry.row.targets if entry.row else (),
-            )
-            for entry, number, patient in zip(slices, numbers, patients, strict=True)
-        )
-        amounts = find_amounts(self.targets, [entry.row for entry in slices if entry.row])
-        checksum = hash_samples(samples, [(s.fingerprint, s.header.extent) for s in slices])
-        catalogue = Catalogue(samples, classes, False, "HU", amounts=amounts, checksum=checksum)
-        return replace(catalogue, group="block") if self.block else catalogue
 
     def _explain_slice(self, entry: ListedSlice) -> Iterable[Reason]:
         """Yield what is changed in a slice that is used, or is in doubt."""
@@ -299,29 +236,40 @@ class Dicom(SiteSource):
                 codes.IMAGE_CONVERTED, "filled: they are not square, and get a border of air"
             )
 
-    def _check_series(self, slices: Sequence[ListedSlice]) -> Iterable[Finding]:
-        """Yield the faults of series, and what else makes scores hard to trust."""
+    def _note_series(self, slices: Sequence[ListedSlice], notes: Notes) -> None:
+        """Note the faults of series, and studies of which several are used unasked."""
         groups = [[entry.header for entry in group] for group in group_by_series(slices)]
         faults = [
             Reason(codes.INCONSISTENT_SERIES, fault)
             for group in groups
             for fault in _find_series_faults(group)
         ]
-        yield from count_reasons(faults, len(groups), "series")
+        notes.findings += count_reasons(faults, len(groups), "series")
         studies = Counter((group[0].patient, group[0].study) for group in groups)
-        if (several := sum(n > 1 for n in studies.values())) and not self.series:
-            problem = "have several series, and all are used; data.series chooses among them"
-            yield Finding(codes.SERIES_SELECTION, problem, several, len(studies), "studies")
-        if self.block:
-            problem = f"blocks of {self.block} slice positions are split, not patients"
-            problem += ": scores are optimistic"
-            yield Finding(codes.PATIENT_IDENTITY, problem)
+        several = 0 if self.series else sum(n > 1 for n in studies.values())
+        problem = "have several series, and all are used; data.series chooses among them"
+        notes.add_share(codes.SERIES_SELECTION, problem, several, len(studies), "studies")
+
+
+def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
+    return ListedItem(
+        entry.file.path,
+        entry.header.frame,
+        entry.file.where,
+        fingerprints=(entry.fingerprint,),
+        content=(entry.fingerprint, entry.header.extent),
+        patient=patient,
+        names=(drop_institution(patient),),
+        row=entry.row or NO_ROW,
+        class_name=class_name,
+        scanner=entry.header.scanner,
+    )
 
 
 def _find_patients(
-    slices: Sequence[ListedSlice], manifest: Manifest | None
-) -> tuple[list[str], list[Reason]]:
-    """Return a key of the patient of each slice, and what was guessed.
+    slices: Sequence[ListedSlice], manifest: Manifest | None, notes: Notes
+) -> list[str]:
+    """Return a key of the patient of each slice, and note what was guessed.
 
     Raises:
         DataError: E334 if a table of PatientIDs cannot say whom it means
@@ -336,59 +284,38 @@ def _find_patients(
             fix="name folders (column file) or StudyInstanceUID; if they are the same people, add a"
             " column patient",
         )
-    return keys, guesses
+    notes.reasons["slices"] += guesses
+    return keys
 
 
-def _drop_copies(
-    slices: Sequence[ListedSlice],
-    names: Sequence[str],
-    patients: Sequence[str],
-    omissions: list[Reason],
-) -> list[int]:
-    """Return the positions of the slices that are no copy of an earlier one; count the others.
-
-    Raises:
-        DataError: E305 if a copy has another class, value or split
-    """
-    answers = [
-        (name, entry.row and (entry.row.targets, entry.row.split))
-        for name, entry in zip(names, slices, strict=True)
-    ]
-    originals: dict[bytes, int] = {}
-    for k, entry in enumerate(slices):
-        first = originals.setdefault(entry.fingerprint, k)
-        if answers[k] != answers[first]:
-            raise DataError(
-                codes.DUPLICATE_IMAGE,
-                "is the same image as another, under another class, value or split",
-                where=entry.file.where,
-                fix=f"see {slices[first].file.where}; keep one",
-            )
-        if first != k:
-            merged = " under another id; the two count as one patient"
-            text = "left out: copies of other slices" + merged * (patients[k] != patients[first])
-            omissions.append(Reason(codes.DUPLICATE_IMAGE, text))
-    return list(originals.values())
+def _drop_copies(pairs: Sequence[_Pair], notes: Notes) -> list[_Pair]:
+    """Return the slices that are no copy of an earlier one, with pseudonyms; count the others."""
+    items, kept = [item for item, _ in pairs], []
+    for (item, entry), first in zip(pairs, find_originals(items, same_patient=False), strict=True):
+        if item is first:
+            kept.append((item, entry))
+        else:
+            notes.reasons["slices"].append(COPY if item.patient == first.patient else _FOREIGN_COPY)
+    pseudonymize_patients(items)  # with the copies, which join their patients
+    return kept
 
 
-def _check_table(manifest: Manifest | None, slices: Sequence[ListedSlice]) -> Iterable[Finding]:
-    """Yield what was guessed in reading the table, and how many patients or series it has lost."""
-    if manifest is None:
-        return
-    yield from manifest.findings
+def _note_unused_lines(manifest: Manifest, slices: Sequence[ListedSlice], notes: Notes) -> None:
+    """Note what was guessed in reading the table, and how many patients or series it has lost."""
+    notes.findings += manifest.findings
     unused = len(manifest.rows) - len({entry.row for entry in slices})
     names_many = any(entry.row and entry.row.file != entry.file.path for entry in slices)
     if unused and (names_many or any(os.path.isdir(row.file) for row in manifest.rows)):
         problem = "of the table have no slice that is used"
-        yield Finding(codes.INVALID_MANIFEST, problem, unused, len(manifest.rows), "lines")
+        notes.add_share(codes.INVALID_MANIFEST, problem, unused, len(manifest.rows), "lines")
 
 
-def _check_boxes(folder: str, slices: Sequence[ListedSlice]) -> Iterable[Finding]:
-    """Yield how many annotations are lost; after new UIDs their slices count as without lesion."""
+def _note_unused_boxes(folder: str, slices: Sequence[ListedSlice], notes: Notes) -> None:
+    """Note how many annotations are lost; after new UIDs their slices count as without lesion."""
     boxed = find_boxed_slices(folder)
-    if unused := len(boxed.keys() - {key for s in slices for key in list_box_keys(s.header)}):
-        problem = "with boxes have no slice that is used"
-        yield Finding(codes.INVALID_LABEL, problem, unused, len(boxed), "annotations")
+    unused = len(boxed.keys() - {key for s in slices for key in list_box_keys(s.header)})
+    problem = "with boxes have no slice that is used"
+    notes.add_share(codes.INVALID_LABEL, problem, unused, len(boxed), "annotations")
 
 
 def _find_series_faults(group: Sequence[SliceHeader]) -> Iterable[str]:
@@ -420,24 +347,21 @@ def _slice_sort_key(header: SliceHeader) -> tuple[str, float, str, int]:
     return header.study, round(position, 1), header.series, number
 
 
-def _group_slice_blocks(
-    headers: Sequence[SliceHeader], patients: Sequence[str], block: int
-) -> list[str]:
-    """Return a key per slice for blocks of about `block` neighbouring slice positions.
+def _divide_into_blocks(
+    items: Sequence[ListedItem], slices: Sequence[ListedSlice], block: int, notes: Notes
+) -> None:
+    """Make blocks of about `block` neighbouring slice positions the patients of the items.
 
     Reconstructions of one position with different kernels stay in one block.
     """
-    slices = [
-        (patient, _slice_sort_key(header)[:2])  # patient, (study, position)
-        for patient, header in zip(patients, headers, strict=True)
-    ]
-    positions: dict[str, list[tuple[str, float]]] = defaultdict(list)
-    for patient, position in sorted(set(slices)):
-        positions[patient].append(position)
-    keys = {}
-    for patient, ordered in positions.items():
-        blocks = -(-len(ordered) // block)
-        for i, position in enumerate(ordered):
-            number = i * blocks // len(ordered) + 1
-            keys[patient, position] = f"{patient}.{number:03d}" if blocks > 1 else patient
-    return [keys[patient_and_position] for patient_and_position in slices]
+    patients: dict[str, dict[object, list[ListedItem]]] = defaultdict(lambda: defaultdict(list))
+    for item, entry in zip(items, slices, strict=True):  # sorted by study and position
+        patients[item.patient][_slice_sort_key(entry.header)[:2]].append(item)
+    for positions in patients.values():
+        blocks = -(-len(positions) // block)
+        for k, own in enumerate(positions.values()):
+            suffix = f".{k * blocks // len(positions) + 1:03d}" if blocks > 1 else ""
+            for item in own:
+                item.patient, item.names = item.patient + suffix, ()  # divided on purpose
+    problem = f"blocks of {block} slice positions are split, not patients: scores are optimistic"
+    notes.findings.append(Finding(codes.PATIENT_IDENTITY, problem))

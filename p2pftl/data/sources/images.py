@@ -5,12 +5,13 @@ from __future__ import annotations
 import difflib
 import os
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal
 
 import numpy as np
+import numpy.typing as npt
 from annotated_types import Ge, Interval
 
 from p2pftl import codes
@@ -23,32 +24,30 @@ from p2pftl.data.archives import (
     open_file,
 )
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.class_names import number_classes, simplify_spelling, unify_spellings
+from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import (
     Catalogue,
     Cohort,
     Group,
     Sample,
     SiteSource,
-    Survey,
     Window,
-    stack_targets,
 )
 from p2pftl.data.files import name_file_by_rank, natural_sort_key
 from p2pftl.data.findings import (
     Finding,
+    Notes,
     Reason,
-    count_reasons,
-    explain_omission,
-    make_empty_error,
+    unwrap,
 )
-from p2pftl.data.manifest import ManifestRow, check_has_table, find_amounts, read_manifest
+from p2pftl.data.manifest import (
+    NOT_IN_TABLE,
+    ManifestRow,
+    check_has_table,
+    read_manifest,
+)
 from p2pftl.data.patients import (
-    hash_samples,
-    make_identity,
-    merge_keys,
     name_by_path,
-    pseudonymize_keys,
 )
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.image_file import (
@@ -57,22 +56,25 @@ from p2pftl.data.sources.image_file import (
     ImageFacts,
     PictureDecoder,
 )
+from p2pftl.data.sources.listing import (
+    ListedItem,
+    build_catalogue,
+    explain_missing_patients,
+    find_originals,
+    number_labels,
+    pseudonymize_patients,
+    unify_labels,
+)
 from p2pftl.errors import DataError
 
 MIN_GREY_LEVELS = 48  # of 256, that 16-bit images must be left with
 _OTHER_FORMAT = Reason(codes.UNREADABLE_IMAGE, "left out: no image format that is read")
-_NO_PATIENTS = {
-    "image": "no patients are named, so single images are split; if several are of one patient,"
-    " scores are optimistic: set data.block, or name the patients in a table or as the third item"
-    " of a dataset",
-    "block": "no patients are named, so blocks of {block} files are split; if a patient is in"
-    " several blocks, scores are optimistic: name the patients in a table",
-}
+_NO_CLASS = Reason(codes.INVALID_LABEL, "left out: in no class folder")
+_COPY = Reason(codes.DUPLICATE_IMAGE, "are copies of others, and stay with them in the split")
 _STRETCHED = Reason(
     codes.IMAGE_CONVERTED, "stretched: not square; stretch: false keeps their shape"
 )
 _FILLED = Reason(codes.IMAGE_CONVERTED, "filled: they are not square, and get a black border")
-_NOT_IN_TABLE = Reason(codes.INVALID_LABEL, "left out: no line of the table names them")
 
 
 @dataclass(frozen=True)
@@ -124,10 +126,6 @@ class Images(SiteSource):
         Raises:
             DataError: E301..E308, E330, E333, E334
         """
-        return self.survey().annotate_catalogue()
-
-    def survey(self) -> Survey:
-        """Return the catalogue, and all that was left out, changed, guessed or is in doubt."""
         root = self.path or self.manifest
         if root is None:
             fix = "give a folder or a table"
@@ -135,67 +133,31 @@ class Images(SiteSource):
                 codes.DATA_NOT_FOUND, "neither path nor manifest is given", where="data", fix=fix
             )
         check_has_table(self.targets, self.manifest)
-        omissions: list[Reason] = []
-        lines: dict[str, Path] = {}
-        if self.manifest:
-            manifest = read_manifest(self.manifest, self.path, self.targets, at_site=self.at_site)
-            listed, findings = (
-                _list_table_images(manifest.rows, omissions, self.broken),
-                manifest.findings,
-            )
-            lines = {row.where: row.file for row in manifest.rows}
-            omissions += [_NOT_IN_TABLE] * self._count_unlisted(listed)
-        else:
-            listed, findings = self._list_class_folders(root, omissions), ()
-        file_count = len(listed) + len(omissions)
-        inspected = self._inspect_images(listed, omissions)
-        if not inspected:
-            raise make_empty_error("image", omissions, root)
-        listed.sort(key=lambda row: natural_sort_key(str(row.file)))
-        rows = [row for row in listed if row in inspected]
-        facts = [inspected[row] for row in rows]
-        self.check_contrast(facts, root)
-        classes, numbers = self.targets, [0] * len(rows)
-        if not self.targets:
-            labels, sites = [row.label for row in rows], [row.scanner for row in rows]
-            names, renamings = unify_spellings(labels, sites, self.classes, "images")
-            findings += renamings
-            rows = [replace(row, label=name) for row, name in zip(rows, names, strict=True)]
-            places = [row.where for row in rows]
-            classes, numbers = number_classes(names, self.classes, places, root, self.at_site)
-        patients = _join_patients(rows, facts, self._assign_patients(listed))
-        samples = tuple(
-            Sample(str(row.file), 0, number, patient, row.scanner, row.split, row.targets)
-            for row, number, patient in zip(rows, numbers, patients, strict=True)
-        )
-        findings = (
-            *count_reasons(omissions, file_count, "files"),
-            *count_reasons(
-                explain_images(facts, _STRETCHED if self.stretch else _FILLED), len(rows), "images"
-            ),
-            *findings,
-        )
-        has_patients = any(row.patient for row in rows)
-        group: Group = "patient" if has_patients else "block" if self.block else "image"
-        if problem := _NO_PATIENTS.get(group):
-            findings += (Finding(codes.PATIENT_IDENTITY, problem.format(block=self.block)),)
-        amounts = find_amounts(self.targets, rows)
-        checksum = hash_samples(samples, [image.fingerprint for image in facts])
-        identities = tuple(
-            make_identity([_name_patient(row, lines, root)], [image.fingerprint])
-            for row, image in zip(rows, facts, strict=True)
-        )
-        catalogue = Catalogue(
-            samples,
-            classes,
-            False,
-            "grey",
-            amounts=amounts,
-            checksum=checksum,
-            group=group,
-            identities=identities,
-        )
-        return Survey(catalogue, findings)
+        notes = Notes(self.broken)
+        rows, lines = self._list_rows(root, notes)
+        notes.totals["files"] = len(rows) + len(notes.reasons["files"])
+        results = self.open_cache().index(self.decoder, [ListedFile(r.file, r.where) for r in rows])
+        facts: dict[Path, ImageFacts] = {}
+        for row, result in zip(rows, results, strict=True):
+            with notes.skipping("files"):
+                facts[row.file] = unwrap(result)
+        if not facts:
+            raise notes.make_empty_error("image", root)
+        self.check_images([*facts.values()], _STRETCHED if self.stretch else _FILLED, root, notes)
+        rows.sort(key=lambda row: natural_sort_key(str(row.file)))
+        group, keys = self._assign_patients(rows)  # with those left out, so that no block moves
+        items = [
+            _make_item(row, facts[row.file], key, _name_patient(row, lines, root))
+            for row, key in zip(rows, keys, strict=True)
+            if row.file in facts
+        ]
+        notes.findings += unify_labels(items, self, "images")
+        classes = number_labels(items, self, root)
+        find_originals(items, same_patient=True)
+        pseudonymize_patients(items)
+        if group != "patient":
+            notes.findings.append(self._explain_missing_patients())
+        return build_catalogue(items, classes, "grey", notes.format(), group)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read pixels as [N, size, size] uint8.
@@ -203,17 +165,23 @@ class Images(SiteSource):
         Raises:
             DataError: E3xx if a file has changed since `list_samples` checked it
         """
-        root, cache = self.path or self.manifest, self.open_cache()
+        root = self.path or self.manifest
         files = [
             ListedFile(Path(sample.file), f"{root}: image {number} of the {len(samples)} asked for")
             for number, sample in enumerate(samples, 1)
         ]
-        pixels = cache.allocate((len(samples), self.size, self.size), np.uint8)
-        for row, decoded in enumerate(cache.load(self.decoder, files)):
-            pixels[row] = decoded.arrays["grey"]
-        labels = np.array([sample.label for sample in samples], np.int64)
-        targets = stack_targets(samples)
-        return Cohort(pixels, labels, "grey", targets=targets, target_names=self.targets)
+        return self._make_cohort(samples, self.read_files(files)[0], "grey")
+
+    def read_files(
+        self, files: Sequence[ListedFile]
+    ) -> tuple[npt.NDArray[np.uint8], list[ImageFacts]]:
+        """Return the pixels of image files as [N, size, size], and the facts of each."""
+        cache, facts = self.open_cache(), []
+        pixels = cache.allocate((len(files), self.size, self.size), np.uint8)
+        for image, decoded in zip(pixels, cache.load(self.decoder, files), strict=True):
+            image[:] = decoded.arrays["grey"]
+            facts.append(decoded.facts)
+        return pixels, facts
 
     @property
     def decoder(self) -> PictureDecoder:
@@ -228,15 +196,20 @@ class Images(SiteSource):
         centre, width = self.window
         return centre - width / 2, centre + width / 2
 
-    def _count_unlisted(self, rows: Sequence[ManifestRow]) -> int:
-        """Count the images below `path` without a line. A table's own folder can hold anything."""
-        if self.path is None:
-            return 0
-        named = {row.file for row in rows}
-        found = (Path(os.path.normpath(path)) for path in list_unfolded_files(self.path))
-        return sum(path.suffix.lower() in FORMATS and path not in named for path in found)
+    def _list_rows(self, root: str, notes: Notes) -> tuple[list[ManifestRow], dict[str, Path]]:
+        """Return a row for each image, and for each line of the table its place -> its path."""
+        if not self.manifest:
+            return self._list_class_folders(root, notes), {}
+        manifest = read_manifest(self.manifest, self.path, self.targets, at_site=self.at_site)
+        notes.findings += manifest.findings
+        rows = _list_table_images(manifest.rows, notes)
+        if self.path is not None:  # a table's own folder can hold anything
+            found = {Path(os.path.normpath(path)) for path in list_unfolded_files(self.path)}
+            unlisted = found - {row.file for row in rows}
+            notes.reasons["files"] += [NOT_IN_TABLE for path in unlisted if _is_image(path)]
+        return rows, {row.where: row.file for row in manifest.rows}
 
-    def _list_class_folders(self, root: str, omissions: list[Reason]) -> list[ManifestRow]:
+    def _list_class_folders(self, root: str, notes: Notes) -> list[ManifestRow]:
         """Return a row for each image in a class folder, and count the other files."""
         base = Path(root).expanduser()
         depth = 2 if self.folders == "scanner/class" else 1
@@ -250,12 +223,10 @@ class Images(SiteSource):
                 where=root,
                 fix="remove the link, or restore the folder",
             )
-        images = select_images(found, root, omissions, self.broken)
+        images = select_images(found, root, notes)
         folders = {path: _list_named_folders(path.parent, base) for path in images}
         files = [path for path in images if len(folders[path]) >= depth]
-        omissions += [Reason(codes.INVALID_LABEL, "left out: in no class folder")] * (
-            len(images) - len(files)
-        )
+        notes.reasons["files"] += [_NO_CLASS] * (len(images) - len(files))
         if not files:
             raise DataError(
                 codes.TOO_FEW_CLASSES,
@@ -272,21 +243,21 @@ class Images(SiteSource):
             _check_same_classes(rows, dict(folders[path][0] for path in files), root)
         return rows
 
-    def _inspect_images(
-        self, rows: Sequence[ManifestRow], omissions: list[Reason]
-    ) -> dict[ManifestRow, ImageFacts]:
-        """Return the facts of the images that can be used, and count the others."""
-        files, facts = [ListedFile(row.file, row.where) for row in rows], {}
-        results = self.open_cache().index(self.decoder, files)
-        for row, result in zip(rows, results, strict=True):
-            if isinstance(result, DataError):
-                omissions.append(explain_omission(result, self.broken))
-            else:
-                facts[row] = result
-        return facts
+    def check_images(
+        self, facts: Sequence[ImageFacts], not_square: Reason, root: str, notes: Notes
+    ) -> None:
+        """Note what is changed in the images that are used; `not_square` for each that is not.
 
-    def check_contrast(self, facts: Sequence[ImageFacts], root: str) -> None:
-        """Refuse 16-bit images that `bits` would cut off, or that would lose their contrast."""
+        Raises:
+            DataError: E330 for 16-bit images that would be cut off or lose their contrast
+        """
+        self._check_contrast(facts, root)
+        notes.totals["images"], reasons = len(facts), notes.reasons["images"]
+        reasons += [reason for image in facts for reason in image.reasons]
+        reasons += [not_square for image in facts if not image.is_square]
+        reasons += [_COPY] * (len(facts) - len({image.fingerprint for image in facts}))
+
+    def _check_contrast(self, facts: Sequence[ImageFacts], root: str) -> None:
         ranges = np.array([image.deep_range for image in facts if image.deep_range])
         if not len(ranges):
             return
@@ -304,8 +275,8 @@ class Images(SiteSource):
         fix += f"; for lungs in files of HU + {offset} take [{offset - 550}, 1500]"
         raise DataError(codes.UNREADABLE_IMAGE, f"16-bit images {problem}", where=root, fix=fix)
 
-    def _assign_patients(self, rows: Sequence[ManifestRow]) -> dict[Path, str]:
-        """Return file -> key of its patient. Files that are left out count, so no block moves."""
+    def _assign_patients(self, rows: Sequence[ManifestRow]) -> tuple[Group, list[str]]:
+        """Return what stands for a patient, and its key for each row."""
         has_patients = any(row.patient for row in rows)
         if has_patients and self.block:
             raise DataError(
@@ -315,22 +286,26 @@ class Images(SiteSource):
                 fix="remove block",
             )
         if has_patients:
-            keys = [row.patient or row.where for row in rows]
-        elif self.block:
-            keys = _group_image_blocks(rows, self.block)
-        else:
-            keys = [str(i) for i in range(len(rows))]
-        return {row.file: key for row, key in zip(rows, keys, strict=True)}
+            return "patient", [row.patient or row.where for row in rows]
+        if self.block:
+            return "block", _group_image_blocks(rows, self.block)
+        return "image", [str(i) for i in range(len(rows))]
+
+    def _explain_missing_patients(self) -> Finding:
+        if not self.block:
+            return explain_missing_patients(
+                "set data.block, or name the patients in a table or as the third item of a dataset"
+            )
+        return Finding(
+            codes.PATIENT_IDENTITY,
+            f"no patients are named, so blocks of {self.block} files are split; if a patient is in"
+            " several blocks, scores are optimistic: name the patients in a table",
+        )
 
 
-def explain_images(facts: Sequence[ImageFacts], not_square: Reason) -> Iterator[Reason]:
-    """Yield what is changed in the images that are used; `not_square` for each that is not."""
-    for image in facts:
-        yield from image.reasons
-        if not image.is_square:
-            yield not_square
-    for _ in range(len(facts) - len({image.fingerprint for image in facts})):
-        yield Reason(codes.DUPLICATE_IMAGE, "are copies of others, and stay with them in the split")
+def _make_item(row: ManifestRow, image: ImageFacts, patient: str, name: str) -> ListedItem:
+    link = image.fingerprint
+    return ListedItem(row.file, 0, row.where, (link,), link, patient, (name,), row, row.label)
 
 
 def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str:
@@ -344,34 +319,23 @@ def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str
     return row.patient or name_by_path(row.file, root)
 
 
-def _join_patients(
-    rows: Sequence[ManifestRow], facts: Sequence[ImageFacts], keys: Mapping[Path, str]
-) -> list[str]:
-    """Return a pseudonym of the patient per row; patients with identical images are one."""
-    originals: dict[bytes, ManifestRow] = {}
-    for row, image in zip(rows, facts, strict=True):
-        _check_same_image_data(row, originals.setdefault(image.fingerprint, row))
-    links = [image.fingerprint for image in facts]
-    return pseudonymize_keys(merge_keys([keys[row.file] for row in rows], links))
-
-
-def select_images(
-    paths: Sequence[Path], where: str, omissions: list[Reason], broken: str
-) -> list[Path]:
+def select_images(paths: Sequence[Path], where: str, notes: Notes) -> list[Path]:
     """Return the images among the files of `list_unfolded_files`, and count the others.
 
     Raises:
-        DataError: E330 for a zip file that cannot be opened, unless `broken` is "skip"
+        DataError: E330 for a zip file that cannot be opened, unless `notes` skips it
     """
     for number, path in enumerate(paths, 1):
         if find_archive(path) == path:  # it would have been unfolded
-            try:
+            with notes.skipping("files"):
                 open_file(path, name_file_by_rank(where, number, len(paths)), FILE_CAP)
-            except DataError as error:
-                omissions.append(explain_omission(error, broken))
-        elif path.suffix.lower() not in FORMATS:
-            omissions += explain_other_file(path, _OTHER_FORMAT)
-    return [path for path in paths if path.suffix.lower() in FORMATS]
+        elif not _is_image(path):
+            notes.reasons["files"] += explain_other_file(path, _OTHER_FORMAT)
+    return [*filter(_is_image, paths)]
+
+
+def _is_image(path: Path) -> bool:
+    return path.suffix.lower() in FORMATS
 
 
 def _list_named_folders(folder: Path, base: Path) -> list[tuple[str, Path]]:
@@ -393,9 +357,7 @@ def _name_folder(path: Path) -> str:
     return path.stem if path.suffix.lower() == ".zip" else path.name
 
 
-def _list_table_images(
-    rows: Sequence[ManifestRow], omissions: list[Reason], broken: str
-) -> list[ManifestRow]:
+def _list_table_images(rows: Sequence[ManifestRow], notes: Notes) -> list[ManifestRow]:
     """Return a row for each image; the images of a line that names a folder are one patient.
 
     Raises:
@@ -406,7 +368,7 @@ def _list_table_images(
         if row.file in named:
             continue
         found = list_unfolded_files(row.file, row.where)
-        files = select_images(found, row.where, omissions, broken)
+        files = select_images(found, row.where, notes)
         if not files:
             raise DataError(
                 codes.DATA_NOT_FOUND,
@@ -420,22 +382,6 @@ def _list_table_images(
                 file, replace(row, file=file, where=where, patient=patient or row.where)
             )
     return list(named.values())
-
-
-def _check_same_image_data(row: ManifestRow, first: ManifestRow) -> None:
-    """Raise DataError unless two rows of one image agree in class, split and patient."""
-    if (row.label, row.targets, row.split, row.patient) != (
-        first.label,
-        first.targets,
-        first.split,
-        first.patient,
-    ):
-        raise DataError(
-            codes.DUPLICATE_IMAGE,
-            "is the same image as another, under another class, split or patient",
-            where=row.where,
-            fix=f"see {first.where}; keep one",
-        )
 
 
 def _check_same_classes(

@@ -17,7 +17,7 @@ from p2pftl import codes
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import Finding, unwrap
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.npz import MEMBER_CAP, Npz
 from p2pftl.errors import DataError, ScenarioError, suggest_name
@@ -85,9 +85,7 @@ class MedMnist(DataSource):
             problem = f"{path.name} is not there and cannot be downloaded"
             raise DataError(codes.DATA_NOT_FOUND, problem, where="data.name", fix=fix)
         (found,) = archive.open_cache().index(_Md5Decoder(), [ListedFile(path, str(path))])
-        if isinstance(found, DataError):
-            raise found
-        if found != expected:
+        if unwrap(found) != expected:
             problem = f"{path.name} has the MD5 {found}, not {expected}"
             raise DataError(codes.UNREADABLE_IMAGE, problem, where="data.name", fix=fix)
         catalogue = archive.list_samples(scanners, seed)

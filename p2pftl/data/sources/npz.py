@@ -17,11 +17,12 @@ from numpy.lib import format as npy
 
 from p2pftl import codes
 from p2pftl.data.cache.decode_cache import DecodeCache, Decoded, Decoder
-from p2pftl.data.cohort import Catalogue, Cohort, Identity, Sample, SiteSource, stack_targets
+from p2pftl.data.cohort import Catalogue, Cohort, Identity, Sample, SiteSource
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
-from p2pftl.data.findings import Finding, Reason, count_reasons
+from p2pftl.data.findings import Reason, count_reasons, unwrap
 from p2pftl.data.patients import hash_pixels, hash_samples
 from p2pftl.data.scanner import Scanner
+from p2pftl.data.sources.listing import explain_missing_patients
 from p2pftl.errors import DataError
 
 ARCHIVE_PARTS = ("train", "val", "test")
@@ -30,11 +31,7 @@ SIDE_CAP = 4096  # pixels
 COUNT_CAP = 5_000_000  # images in one part
 _AGAIN = "download or copy the archive again"
 _TEST_COPY = Reason(codes.DUPLICATE_IMAGE, "left out: test images that another part has too")
-_NO_PATIENTS = Finding(
-    codes.PATIENT_IDENTITY,
-    "no patients are named, so single images are split; if several are of one patient, scores are"
-    " optimistic: add test_images and test_labels of other patients",
-)
+_NO_PATIENTS = explain_missing_patients("add test_images and test_labels of other patients")
 _LUMA = np.array([299, 587, 114], np.float32) / 1000  # ITU-R 601-2, as Pillow's "L"
 
 
@@ -73,9 +70,7 @@ class Npz(SiteSource):
         parts = [_Part(self.path, name) for name in ARCHIVE_PARTS]
         hashes: dict[Sample, bytes] = {}
         found = self.open_cache().index(self._decoder, parts)
-        for part, facts in zip(parts, found, strict=True):
-            if isinstance(facts, DataError):
-                raise facts
+        for part, facts in zip(parts, map(unwrap, found), strict=True):
             for row, (labels, own) in enumerate(zip(facts.labels, facts.hashes, strict=True)):
                 hashes[self._make_sample(part.name, row, labels)] = own.tobytes()
         classes = self.targets or self._name_classes({sample.label for sample in hashes})
@@ -116,11 +111,7 @@ class Npz(SiteSource):
                     problem = f"{part.name}_images has fewer images than when it was listed"
                     raise DataError(codes.UNREADABLE_IMAGE, problem, where=self.path)
                 pixels[row] = images[sample.index]
-        labels = np.array([sample.label for sample in samples], np.int64)
-        if not self.targets:
-            return Cohort(pixels, labels, "grey")
-        targets = stack_targets(samples)
-        return Cohort(pixels, labels, "grey", targets=targets, target_names=self.targets)
+        return self._make_cohort(samples, pixels, "grey")
 
     @property
     def _decoder(self) -> _PartDecoder:

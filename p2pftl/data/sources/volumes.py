@@ -6,66 +6,64 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, ClassVar, Literal, cast
+from functools import partial
+from typing import ClassVar, cast
 
 import numpy as np
-from annotated_types import Interval
 
 from p2pftl import codes
 from p2pftl.data.class_names import check_missing_names
-from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
-from p2pftl.data.dicom.series_choice import SeriesChoice
-from p2pftl.data.findings import Finding, make_empty_error
-from p2pftl.data.kernel_table import BuiltInKernel
-from p2pftl.data.patients import hash_samples, name_by_path, pseudonymize_keys
+from p2pftl.data.cohort import Catalogue, Sample, Window
+from p2pftl.data.findings import Finding
+from p2pftl.data.manifest import ManifestRow
+from p2pftl.data.patients import name_by_path
 from p2pftl.data.scanner import Scanner
+from p2pftl.data.sources.listing import ListedItem
+from p2pftl.data.sources.volume_source import (
+    Spacing,
+    VolumeSample,
+    VolumeSource,
+    build_volume_catalogue,
+)
 from p2pftl.data.volumes.accounts import explain_accounts, format_counts
-from p2pftl.data.volumes.case_reader import CaseDecoder, CaseFacts, CaseFiles, find_case_files
+from p2pftl.data.volumes.case_reader import CaseDecoder, CaseFacts, find_case_files
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.data.volumes.nifti import require_volume_readers
-from p2pftl.data.volumes.volume_finder import VolumeFinder, identify_volumes
+from p2pftl.data.volumes.volume_finder import VolumeFinder
+from p2pftl.data.volumes.volume_reader import VolumeFiles
 from p2pftl.errors import DataError, suggest_name
 
-Spacing = Annotated[float, Interval(ge=0.1, le=50)]
 MAX_STRUCTURES = 255
 
 
 @dataclass(frozen=True)
 class _ListedCase:
-    """A case, and all that `Volumes.read` needs to find it in the cache.
-
-    Attributes:
-        index: its position in the listing
-        contoured: the structures that are known in it, also to be absent
-    """
+    """A decoded case at `index` in the listing; `contoured` is known in it, also to be absent."""
 
     index: int
     case: Case
-    files: CaseFiles
-    decoder: CaseDecoder
+    files: VolumeFiles
     facts: CaseFacts
     contoured: tuple[str, ...]
 
-    def has_voxels(self, structure: str) -> bool:
-        """Return whether the masks of the case have some voxel of a structure."""
-        return any(start < stop for start, stop in self.facts.boxes.get(structure, ()))
+    @property
+    def present(self) -> frozenset[str]:
+        """The structures of which its masks have some voxel."""
+        boxes = self.facts.boxes
+        return frozenset(name for name in boxes if any(a < b for a, b in boxes[name]))
 
 
 @dataclass(frozen=True)
-class _CaseSample(Sample):
-    """A sample that brings its case along, so that no twin lists the files again."""
+class _CaseSample(VolumeSample):
+    """A sample with the structures of its case. All share one decoder, which names them."""
 
-    listed: _ListedCase = field(kw_only=True, repr=False, compare=False)
-
-    @classmethod
-    def from_case(cls, own: _ListedCase, patient: str) -> _CaseSample:
-        site = own.case.site or own.files.volume.scanner
-        return cls(str(own.case.image), own.index, 0, patient, site, own.case.split, listed=own)
+    contoured: tuple[str, ...] = field(kw_only=True, repr=False, compare=False)
+    present: frozenset[str] = field(kw_only=True, repr=False, compare=False)
+    decoder: CaseDecoder = field(kw_only=True, repr=False, compare=False)
 
 
 @dataclass(frozen=True)
-class Volumes(SiteSource):
+class Volumes(VolumeSource):
     """CT volumes with masks of their structures, in NIfTI or DICOM files.
 
     All volumes are brought to one orientation and spacing, and borders that the window shows black
@@ -83,12 +81,8 @@ class Volumes(SiteSource):
             none. The labels of nnU-Net always are.
         spacing: distance of the voxels in mm: slices, rows, columns
         window: (centre, width) in HU
-        series: which DICOM series are used; null: all
-        kernels: name in DICOM headers -> group, for kernels that are not known or not grouped right
         site_by: whether a site of TotalSegmentator is an institute, or a scanner's maker and model
         sites: the sites whose cases are used, of a table or TotalSegmentator; empty: all
-        broken: refuse the data if a file is bad or a series is no volume, or skip and count it
-        assume_hu: take values for HU whose DICOM header says that their unit is unspecified
     """
 
     path: str
@@ -97,10 +91,6 @@ class Volumes(SiteSource):
     complete: tuple[str, ...] = ()
     spacing: tuple[Spacing, Spacing, Spacing] = (3.0, 3.0, 3.0)
     window: Window = (40.0, 400.0)
-    series: SeriesChoice | None = None
-    kernels: dict[str, BuiltInKernel] = field(default_factory=dict)
-    broken: Literal["refuse", "skip"] = "refuse"
-    assume_hu: bool = False
     site_by: SiteKind = "institute"
     sites: tuple[str, ...] = ()
     has_masks: ClassVar[bool] = True
@@ -117,34 +107,16 @@ class Volumes(SiteSource):
         Raises:
             DataError: E3xx
         """
-        require_volume_readers()
-        listing = self._list_cases()
+        finder, listing = self._make_finder(), self._list_cases()
         patterns = self._choose_patterns(listing)
         decoder = CaseDecoder(patterns, listing.labels, self.spacing, self.window)
-        finder = self._make_finder()
-        finder.findings += listing.findings
+        finder.notes.findings += listing.findings
         cases = self._index_cases(listing, decoder, finder)
-        finder.findings += explain_accounts([own.facts.account for own in cases])
-        finder.findings += _explain_missing_structures(cases, tuple(patterns))
-        volumes = [own.files.volume for own in cases]
-        fingerprints = [own.facts.volume.fingerprints for own in cases]
-        keys = [own.case.patient for own in cases]
-        paths = [name_by_path(own.case.image, self.path) for own in cases]
-        names = keys if listing.names_patients else paths
-        identities = identify_volumes(volumes, fingerprints, names, listing.names_patients)
-        keys = finder.group_patients(volumes, fingerprints, keys, listing.names_patients)
-        samples = tuple(map(_CaseSample.from_case, cases, pseudonymize_keys(keys)))
-        contents = (own.facts.checksum + repr(own.contoured).encode() for own in cases)
-        return Catalogue(
-            samples,
-            tuple(patterns),
-            False,
-            "HU",
-            finder.list_notes(),
-            checksum=hash_samples(samples, contents),
-            identities=identities,
-            scale=finder.scale,
-        )
+        finder.notes.findings += explain_accounts([own.facts.account for own in cases])
+        finder.notes.findings += _explain_missing_structures(cases, tuple(patterns))
+        are_named, volumes = listing.names_patients, [own.files for own in cases]
+        items = [self._make_item(own, decoder, are_named) for own in cases]
+        return build_volume_catalogue(items, volumes, tuple(patterns), finder, are_named)
 
     def read(  # type: ignore[override]
         self, samples: Sequence[Sample]
@@ -154,7 +126,7 @@ class Volumes(SiteSource):
         Raises:
             DataError: E3xx; E341 if files have changed since they were listed
         """
-        cases = [cast("_CaseSample", sample).listed for sample in samples]
+        cases = cast("Sequence[_CaseSample]", samples)
         if not cases:
             names = tuple(self.structures or self._choose_patterns(self._list_cases()))
             return VolumeCohort(
@@ -162,13 +134,7 @@ class Volumes(SiteSource):
             )
         decoder = replace(cases[0].decoder, spacing=self.spacing, window=self.window)
         volumes, masks, originals = [], [], []
-        entries = self.open_cache().load(decoder, [own.files for own in cases])
-        for own, decoded in zip(cases, entries, strict=True):
-            if decoded.facts.checksum != own.facts.checksum:
-                problem = "its files have changed since the start of the run"
-                raise DataError(
-                    codes.INVALID_VOLUME, problem, where=own.case.where, fix="run again"
-                )
+        for own, decoded in zip(cases, self._load(decoder, cases), strict=True):
             volumes.append(decoded.arrays["image"])
             masks.append(decoded.arrays["labels"])
             originals.append(decoder.get_original(decoded, own.contoured))
@@ -178,13 +144,25 @@ class Volumes(SiteSource):
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
         """Return the positions of the structures that have voxels in some mask."""
-        cases = [cast("_CaseSample", sample).listed for sample in samples]
+        cases = cast("Sequence[_CaseSample]", samples)
         return {
-            k
-            for own in cases
-            for k, name in enumerate(own.decoder.patterns)
-            if own.has_voxels(name)
+            k for own in cases for k, name in enumerate(own.decoder.patterns) if name in own.present
         }
+
+    def _make_item(self, own: _ListedCase, decoder: CaseDecoder, is_named: bool) -> ListedItem:
+        case, checksum = own.case, own.facts.checksum
+        make_sample = partial(_CaseSample, files=own.files, checksum=checksum, decoder=decoder)
+        return ListedItem(
+            case.image,
+            own.index,
+            case.where,
+            own.facts.volume.fingerprints,
+            content=checksum + repr(own.contoured).encode(),
+            patient=case.patient,
+            names=(case.patient if is_named else name_by_path(case.image, self.path),),
+            row=ManifestRow(case.where, case.image, "", split=case.split, scanner=case.site),
+            make_sample=partial(make_sample, contoured=own.contoured, present=own.present),
+        )
 
     def _list_cases(self) -> CaseList:
         return list_cases(self.path, self.manifest, self.site_by).select_sites(self.sites)
@@ -203,31 +181,20 @@ class Volumes(SiteSource):
             _check_names(case, tuple(decoder.patterns))
             if files := find_case_files(case, finder):
                 found.append((index, case, files))
-        decoded = self.open_cache().index(decoder, [files for _, _, files in found])
+        volumes = [files for _, _, files in found]
+        decoded = self.open_cache().index(decoder, volumes)
         complete = {*self.complete, *_find_complete(listing, decoder.patterns, decoded)}
         results = [
             facts if isinstance(facts, DataError) else _list_case(*own, decoder, facts, complete)
             for own, facts in zip(found, decoded, strict=True)
         ]
-        used = finder.check_volumes(
-            [files.volume for _, _, files in found],
-            [own if isinstance(own, DataError) else own.facts.volume for own in results],
-            self.window,
-        )
+        checked = [own if isinstance(own, DataError) else own.facts.volume for own in results]
+        used, total = finder.check_volumes(volumes, checked, self.window), len(listing.cases)
         if not used:
-            raise make_empty_error("volume", finder.omissions, self.path)
-        if unused := len(listing.cases) - len(used):
-            problem = "have no volume that is used"
-            finder.findings.append(
-                Finding(codes.INVALID_VOLUME, problem, unused, len(listing.cases), "cases")
-            )
+            raise finder.notes.make_empty_error("volume", self.path)
+        problem = "have no volume that is used"
+        finder.notes.add_share(codes.INVALID_VOLUME, problem, total - len(used), total, "cases")
         return [cast("_ListedCase", results[k]) for k in used]
-
-    def _make_finder(self) -> VolumeFinder:
-        choice = self.series or SeriesChoice()
-        return VolumeFinder(
-            self.broken, self.assume_hu, self.kernels, self.open_cache(), choice=choice
-        )
 
     def _choose_patterns(self, listing: CaseList) -> dict[str, str]:
         """Return structure -> pattern of its names.
@@ -278,7 +245,7 @@ def _match_labels(patterns: Mapping[str, str], labels: Collection[str]) -> set[s
 def _list_case(
     index: int,
     case: Case,
-    files: CaseFiles,
+    files: VolumeFiles,
     decoder: CaseDecoder,
     facts: CaseFacts,
     complete: Collection[str],
@@ -294,15 +261,15 @@ def _list_case(
             " data.complete; else set broken: skip",
         )
     contoured = tuple(name for name in decoder.patterns if name in known)
-    return _ListedCase(index, case, files, decoder, facts, contoured)
+    return _ListedCase(index, case, files, facts, contoured)
 
 
 def _explain_missing_structures(
     cases: Sequence[_ListedCase], names: Sequence[str]
 ) -> list[Finding]:
     """Return notes on the structures that no mask has, and on those that some masks lack."""
-    findings = []
-    if nowhere := [name for name in names if not any(own.has_voxels(name) for own in cases)]:
+    findings, present = [], {name for own in cases for name in own.present}
+    if nowhere := [name for name in names if name not in present]:
         problem = f"no mask has a voxel of {', '.join(nowhere)}; check data.structures"
         findings.append(Finding(codes.INVALID_LABEL, problem))
     lacking = [

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
 
 from p2pftl import codes
-from p2pftl.data.cache.decode_cache import Decoded, Decoder
+from p2pftl.data.cache.decode_cache import Decoded
 from p2pftl.data.cohort import Window
 from p2pftl.data.volumes.accounts import Account, Fate
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case
@@ -38,30 +38,11 @@ from p2pftl.data.volumes.regions import (
 )
 from p2pftl.data.volumes.structures import FoundStructures
 from p2pftl.data.volumes.volume_finder import MASK_KINDS, NIFTI, VolumeFinder
-from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles, read_volume
+from p2pftl.data.volumes.volume_reader import VolumeDecoder, VolumeFacts, VolumeFiles, read_volume
 from p2pftl.errors import DataError
 
 
-@dataclass(frozen=True)
-class CaseFiles:
-    """The files of a case.
-
-    Attributes:
-        masks: file -> "NIfTI", "RTSTRUCT" or "SEG"
-        structures: names of the structures that count; empty for all
-    """
-
-    volume: VolumeFiles
-    masks: Mapping[Path, str] = field(repr=False)
-    structures: tuple[str, ...] = ()
-
-    @property
-    def where(self) -> str:
-        """Description of the case, for error messages."""
-        return self.volume.where
-
-
-def find_case_files(case: Case, finder: VolumeFinder) -> CaseFiles | None:
+def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
     """Tell volume and masks of a case apart by their content.
 
     Returns:
@@ -96,7 +77,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> CaseFiles | None:
             where=case.where,
             fix="add a NIfTI, RTSTRUCT or DICOM SEG file, or leave this volume out",
         )
-    return CaseFiles(replace(volumes[0], channel=case.channel), mask_files, case.structures)
+    return replace(volumes[0], channel=case.channel, masks=mask_files, structures=case.structures)
 
 
 @dataclass(frozen=True)
@@ -118,7 +99,7 @@ class CaseFacts:
 
 
 @dataclass(frozen=True)
-class CaseDecoder(Decoder[CaseFiles, CaseFacts]):
+class CaseDecoder(VolumeDecoder[CaseFacts]):
     """Read a volume and its masks, and bring them to the training grid.
 
     The arrays are "image" (int16 HU) and "labels" (uint8) on that grid, and "region NAME", the
@@ -135,17 +116,10 @@ class CaseDecoder(Decoder[CaseFiles, CaseFacts]):
     labels: Mapping[str, int]
     spacing: tuple[float, float, float]
     window: Window
-    task: ClassVar[str] = "volumes"
     types: ClassVar[tuple[type, ...]] = (CaseFacts, VolumeFacts, Geometry, Grid)
 
-    def list_files(self, item: CaseFiles) -> Sequence[Path]:
-        return [*item.volume.paths, *item.masks]
-
-    def describe_item(self, item: CaseFiles) -> str:
-        return repr((item.structures, item.volume.channel))
-
-    def decode(self, item: CaseFiles) -> Decoded[CaseFacts]:
-        hu, volume = read_volume(item.volume)
+    def decode(self, item: VolumeFiles) -> Decoded[CaseFacts]:
+        hu, volume = read_volume(item)
         geometry = volume.geometry
         found = self._read_masks(item, geometry)
         # The masks have no say in the box: `predict` has none.
@@ -177,16 +151,16 @@ class CaseDecoder(Decoder[CaseFiles, CaseFacts]):
                 regions[number] = join_regions([])
         return OriginalMasks(regions, facts.volume.geometry, facts.grid)
 
-    def _read_masks(self, item: CaseFiles, geometry: Geometry) -> FoundStructures:
+    def _read_masks(self, item: VolumeFiles, geometry: Geometry) -> FoundStructures:
         """Return the structures that count in a case, on the voxels of its volume."""
         found = FoundStructures(self.patterns, geometry.shape, item.where)
         has_numbers = len(item.masks) == 1 or _name_numbers(found)
         for path, kind in item.masks.items():
             if kind == NIFTI:
                 self._read_nifti(path, geometry, found, has_numbers)
-            elif item.volume.slices:
+            elif item.slices:
                 read = read_segments if kind == "SEG" else read_contours
-                read(path, item.volume.slices[0].header.series, geometry, found)
+                read(path, item.read_first_header().series, geometry, found)
             else:
                 raise DataError(
                     codes.MASK_MISMATCH,

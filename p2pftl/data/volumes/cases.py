@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from p2pftl import codes
 from p2pftl.data.archives import find_archive
-from p2pftl.data.files import (
-    check_regular_file,
-    list_files,
-    natural_sort_key,
-    translate_os_error,
-)
+from p2pftl.data.files import list_files, natural_sort_key
 from p2pftl.data.findings import Finding
-from p2pftl.data.manifest import TEXT_CAP, parse_split, resolve_cell_path
+from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
 from p2pftl.data.tables import Table, read_table
 from p2pftl.data.volumes.nifti import get_stem
 from p2pftl.errors import DataError, suggest_name
@@ -28,7 +23,6 @@ SiteKind = Literal["institute", "scanner"]
 
 TABLE_COLUMNS = "image,mask[,patient][,site][,split][,structures]"
 NNUNET_FILE = "dataset.json"
-NNUNET_CAP = 64 * 2**20  # bytes
 META_FILE, IMAGE_FILE, MASK_FOLDER = "meta.csv", "ct.nii.gz", "segmentations"  # TotalSegmentator
 UNKNOWN_SITE = "unknown"
 MIN_SITE_CASES = 4  # two to train on, one to validate on, and one to test on
@@ -143,17 +137,11 @@ def list_cases(path: str, table: str | None, site_by: SiteKind = "institute") ->
             where=path,
             fix=f"make a folder for each patient, or a table {TABLE_COLUMNS}",
         )
-    return CaseList(
-        tuple(
-            Case(
-                f"{path}: folder {number} of {len(folders)} (sorted by name)",
-                root / name,
-                root / name,
-                name,
-            )
-            for number, name in enumerate(folders, 1)
-        )
-    )
+    cases = []
+    for number, name in enumerate(folders, 1):
+        where = f"{path}: folder {number} of {len(folders)} (sorted by name)"
+        cases.append(Case(where, root / name, root / name, name))
+    return CaseList(tuple(cases))
 
 
 def _read_cases_table(table: str, root: Path) -> CaseList:
@@ -194,8 +182,10 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
     Only the CT channel is read: a file of its own, or in the Medical Segmentation Decathlon a part
     of a 4-D file.
     """
-    labels = _read_nnunet_labels(root / NNUNET_FILE, f"{path}: {NNUNET_FILE}")
-    channel, findings = _find_ct_channel(root / NNUNET_FILE, f"{path}: {NNUNET_FILE}")
+    where = f"{path}: {NNUNET_FILE}"
+    content = read_json(root / NNUNET_FILE, where, codes.INVALID_MANIFEST)
+    labels = _parse_nnunet_labels(content, where)
+    channel, findings = _find_ct_channel(content, where)
     cases = []
     for images, masks, split in (("imagesTr", "labelsTr", ""), ("imagesTs", "labelsTs", "test")):
         if split and not (root / masks).is_dir():
@@ -213,16 +203,12 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
     return CaseList(tuple(cases), labels, findings, complete=True)
 
 
-def _find_ct_channel(file: Path, where: str) -> tuple[int | None, tuple[Finding, ...]]:
+def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[Finding, ...]]:
     """Return the number of the CT among several channels or else None, and what is in doubt.
-
-    Args:
-        file: a dataset.json that is known to be valid JSON
 
     Raises:
         DataError: E334 if there are several channels, and none is a CT
     """
-    content = json.loads(file.read_bytes())
     names = content.get("channel_names") or content.get("modality") or {0: "CT"}
     if not isinstance(names, dict) or not all(str(number).isdecimal() for number in names):
         fix = 'write "channel_names": {"0": "CT"}'
@@ -240,32 +226,22 @@ def _find_ct_channel(file: Path, where: str) -> tuple[int | None, tuple[Finding,
     return found[0], (Finding(codes.NOT_A_CT_SLICE, problem),)
 
 
-def _read_nnunet_labels(file: Path, where: str) -> dict[str, int]:
+def _parse_nnunet_labels(content: Any, where: str) -> dict[str, int]:
     """Return name -> number of the labels but background; nnU-Net 1 has them the other way round.
 
     Raises:
         DataError: E334 if the file is damaged, or has regions or an ignore label
     """
-    problem: DataError | None = None
     fault = "is not nnU-Net's list of labels"
-    try:
-        if check_regular_file(file, where) > NNUNET_CAP:
-            raise ValueError
-        labels = json.loads(file.read_bytes())["labels"]
+    with suppress(ValueError, KeyError, TypeError, AttributeError):
+        labels = content["labels"]
         if all(isinstance(name, str) for name in labels.values()):
             labels = {name: int(number) for number, name in labels.items()}
         has_numbers = all(type(n) is int and 0 <= n <= 255 for n in labels.values())
         if has_numbers and "ignore" not in labels:
             return {name: number for name, number in labels.items() if number}
         fault = "has regions or an ignore label, which cannot be read"
-    except OSError as failure:
-        problem = translate_os_error(failure, where)
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        pass
-    # raised outside `except`, so that no file name is chained to it
-    raise problem or DataError(
-        codes.INVALID_MANIFEST, fault, where=where, fix="give one number per structure"
-    )
+    raise DataError(codes.INVALID_MANIFEST, fault, where=where, fix="give one number per structure")
 
 
 def is_totalsegmentator(root: Path) -> bool:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 from typing import ClassVar
 
@@ -17,7 +18,6 @@ from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.dicom.decoders import fingerprint_slice
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.elements import Elements
-from p2pftl.data.dicom.folder import ListedSlice
 from p2pftl.data.dicom.pixels import PADDING_HU, read_hounsfield
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
@@ -77,42 +77,48 @@ def identify_dicom_file(path: Path) -> FileKind:
     return FileKind()
 
 
-def read_series(slices: Sequence[ListedSlice]) -> tuple[Array, Geometry, list[bytes], list[Reason]]:
-    """Read slices that are a volume, in the order of their positions. A blank one is air.
+def read_series(
+    slices: Sequence[tuple[Path, int]], where: str
+) -> tuple[Array, Geometry, list[bytes], list[Reason]]:
+    """Read the slices (file, frame) of a volume in the order of their positions; blank is air.
 
     Returns:
         [slices, rows, columns] int16 HU, memory-mapped if large; their geometry; the fingerprint of
         each slice that is not blank; and what was changed in the pixels of slices, or is in doubt.
 
     Raises:
-        DataError: E310..E323; E341 if a header is no longer as it was listed
+        DataError: E310..E323; E341 if they are no longer a volume
     """
-    headers = [entry.header for entry in slices]
-    geometry = _compute_geometry(headers)
-    hu, fingerprints = allocate(geometry.shape, np.int16), []
-    reasons = [_AFTER_GAP] * int((_measure_gaps(headers) > WIDE_GAP).sum())
-    for file, numbers in groupby(range(len(slices)), key=lambda k: slices[k].file):
-        with open_slices(file.path, file.where) as (present, data):
-            for k in numbers:
-                _check_unchanged(headers[k], present, file.where)
+    headers: list[SliceHeader] = []
+    fingerprints, reasons = [], list[Reason]()
+    for path, places in groupby(slices, key=itemgetter(0)):
+        with open_slices(path, where) as (present, data):
+            for _, frame in places:
+                if frame >= len(present):
+                    raise make_changed_error(where)
+                headers.append(header := present[frame])
+                if len(headers) == 1:
+                    hu = allocate((len(slices), *_measure_shape(header)), np.int16)
+                elif _measure_shape(header) != hu.shape[1:]:
+                    raise make_changed_error(where)
                 try:
-                    image, changes = read_hounsfield(headers[k], data, file.where)
+                    image, changes = read_hounsfield(header, data, where)
                 except NotASliceError:
-                    hu[k] = PADDING_HU
+                    hu[len(headers) - 1] = PADDING_HU
                     reasons.append(_BLANK)
                     continue
-                hu[k] = np.rint(image)
+                hu[len(headers) - 1] = np.rint(image)
                 reasons += changes
-                fingerprints.append(fingerprint_slice(image, headers[k], file))
-    return hu, geometry, fingerprints, reasons
+                fingerprints.append(fingerprint_slice(image, header, path))
+    if find_series_fault(headers):
+        raise make_changed_error(where)
+    reasons += [_AFTER_GAP] * int((_measure_gaps(headers) > WIDE_GAP).sum())
+    return hu, _compute_geometry(headers), fingerprints, reasons
 
 
-def _check_unchanged(listed: SliceHeader, present: Sequence[SliceHeader], where: str) -> None:
-    """Raise E341 unless a file still has a header, but for the name given to its kernel."""
-    for header in present[listed.frame : listed.frame + 1]:
-        if replace(header, kernel=listed.kernel, kernel_group=listed.kernel_group) == listed:
-            return
-    raise make_changed_error(where)
+def _measure_shape(header: SliceHeader) -> tuple[int, int]:
+    """Return rows and columns of a slice as `read_hounsfield` turns it."""
+    return (header.columns, header.rows) if header.turn.transpose else (header.rows, header.columns)
 
 
 def make_changed_error(where: str) -> DataError:
@@ -128,9 +134,9 @@ def _compute_geometry(slices: Sequence[SliceHeader]) -> Geometry:
     assert first.spacing
     corners = np.array([header.corner for header in slices], np.float64)
     steps = np.reshape(first.orientation, (2, 3))[::-1] * np.reshape(first.spacing, (2, 1))
-    turn, shape = first.turn, (first.rows, first.columns)
+    turn, shape = first.turn, _measure_shape(first)
     if turn.transpose:
-        steps, shape = steps[::-1], shape[::-1]
+        steps = steps[::-1]
     for step, size, flip in zip(steps, shape, (turn.flip_rows, turn.flip_columns), strict=True):
         if flip:
             corners += (size - 1) * step

@@ -111,7 +111,7 @@ def _encode_segmentation(mask: Array, volume: VolumeFiles, names: Sequence[str])
     import highdicom
     from pydicom.sr.codedict import codes as concepts
 
-    first = volume.slices[0].header
+    first = volume.read_first_header()
     if not (first.study and first.series and first.instance):
         return b""
     algorithm = highdicom.AlgorithmIdentificationSequence(
@@ -123,8 +123,8 @@ def _encode_segmentation(mask: Array, volume: VolumeFiles, names: Sequence[str])
         for number, name in enumerate(names, 1)
     ]
     # frames in the order and the orientation of the files
-    order = np.argsort([entry.header.frame for entry in volume.slices], kind="stable")
-    frames = np.stack([volume.slices[k].header.turn.restore_image(mask[k]) for k in order])
+    order = np.argsort([frame for _, frame in volume.slices], kind="stable")
+    frames = np.stack([first.turn.restore_image(mask[k]) for k in order])
     with silence_pydicom(), suppress(*DAMAGES):
         content = io.BytesIO()
         highdicom.seg.Segmentation(
@@ -151,8 +151,8 @@ def _read_sources(volume: VolumeFiles) -> list[Dataset]:
     """Return the headers of the files of a series."""
     sources: list[Dataset] = []
     frame_of_reference = generate_uid()
-    for file in dict.fromkeys(entry.file for entry in volume.slices):
-        with open_dicom_file(file.path, file.where, MULTI_FRAME_FILE_CAP) as stream:
+    for path in volume.paths:
+        with open_dicom_file(path, volume.where, MULTI_FRAME_FILE_CAP) as stream:
             source = dcmread(stream, stop_before_pixels=True, force=True)
         for keyword in _REQUIRED:
             source.setdefault(keyword, "")

@@ -3,31 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from p2pftl import codes
 from p2pftl.data.archives import explain_other_file, find_archive, unfold_archives
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Identity, Window
-from p2pftl.data.dicom.folder import (
-    FolderReader,
-    ListedSlice,
-    group_by_series,
-)
-from p2pftl.data.dicom.patient_ids import drop_institution, identify_patients
-from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.cohort import Window
+from p2pftl.data.dicom.folder import COPY, FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import check_regular_file, list_files
-from p2pftl.data.findings import Finding, Reason, count_reasons, explain_omission
-from p2pftl.data.patients import make_identity, merge_keys
-from p2pftl.data.volumes.dicom_series import (
-    FileKind,
-    KindDecoder,
-    find_series_fault,
-)
+from p2pftl.data.findings import Finding, Reason, Unit, unwrap
+from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, find_series_fault
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
 from p2pftl.data.volumes.scales import expect_scale, judge_scale
 from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
@@ -39,9 +27,6 @@ MASK_KINDS = (NIFTI, "RTSTRUCT", "SEG")
 IMAGE_NAME = re.compile(r"(?!.*(mask|seg|label))(ct|image|volume)([^a-z].*)?", re.IGNORECASE)
 _OTHER_FILE = Reason(codes.NOT_A_CT_SLICE, "left out: neither CT slices nor volumes nor masks")
 _NOT_MASKED = Reason(codes.SERIES_SELECTION, "left out: no mask refers to their series")
-_COPY = Reason(
-    codes.DUPLICATE_IMAGE, "have the same images as others, and count as the same patient"
-)
 
 
 @dataclass
@@ -49,23 +34,18 @@ class VolumeFinder(FolderReader):
     """Find the volumes of one data set, counting skipped files and slices.
 
     Attributes:
-        choice: which DICOM series are wanted
-        totals: number of "files", "slices" and used "volumes" so far
-        changes: what is changed in the slices that are used, or is in doubt
-        findings: further notes
         scale: that of `scales.SCALES` on which all volumes should be; "" until they have shown it
     """
 
-    choice: SeriesChoice = field(default_factory=SeriesChoice)
-    totals: Counter[str] = field(default_factory=Counter)
-    changes: list[Reason] = field(default_factory=list)
-    findings: list[Finding] = field(default_factory=list)
     scale: str = ""
-    _doubts: dict[Reason, list[int]] = field(default_factory=dict, init=False, repr=False)
-    _kinds: dict[Path, dict[Path, FileKind]] = field(default_factory=dict, init=False, repr=False)
-    _headers: dict[Path, list[SliceHeader] | DataError] = field(
-        default_factory=dict, init=False, repr=False
-    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.volume_count = 0  # of those that `check_volumes` has accepted
+        self._doubts: dict[Reason, list[int]] = {}
+        self._kinds: dict[Path, dict[Path, FileKind]] = {}
+        self._headers: dict[Path, list[SliceHeader] | DataError] = {}
+        self._series: dict[object, Sequence[ListedSlice]] = {}
 
     def index_files(self, places: Iterable[tuple[Path, str]]) -> None:
         """Identify the files of all cases at once, so that all cores read what the cache lacks.
@@ -108,41 +88,45 @@ class VolumeFinder(FolderReader):
         Args:
             kinds: the files, from `identify_files`
             named: the file or folder that the user has named
-            where: description of it, for error messages
             masked_series: UIDs of the series to which masks refer; if one is there, only they count
 
         Raises:
             DataError: E3xx; E341 for a series that is no volume
         """
-        self.totals["files"] += len(kinds)
+        self.notes.totals["files"] += len(kinds)
         unclear = []  # such as a slice that is cut short: `read_headers` tells what is wrong
         for path, kind in kinds.items():
             if is_nifti(path) and find_archive(path):
                 error = DataError(
                     codes.UNREADABLE_IMAGE, "is NIfTI in a zip file", where=where, fix="unpack it"
                 )
-                self.file_omissions.append(explain_omission(error, self.broken))
+                self.notes.leave_out("files", error)
             elif not kind.name and path in self._headers:
                 unclear.append(path)
             elif kind.name not in ("CT", *MASK_KINDS):
-                self.file_omissions += explain_other_file(path, _OTHER_FILE)
+                self.notes.reasons["files"] += explain_other_file(path, _OTHER_FILE)
         ct = [path for path, kind in kinds.items() if kind.name == "CT"]
         masked = [path for path in ct if kinds[path].series in masked_series] or ct
-        self.file_omissions += [_NOT_MASKED] * (len(ct) - len(masked))
+        self.notes.reasons["files"] += [_NOT_MASKED] * (len(ct) - len(masked))
         slices = self.read_headers([ListedFile(path, where) for path in (*masked, *unclear)])
-        self.totals["slices"] += len(slices)
         if self.broken == "skip":  # so that a series that is no volume is never picked
             slices = [entry for series in self._sort_series(slices, where) for entry in series]
-        chosen = self._sort_series(self.choose_series(slices, self.choice), where)
+        chosen = self._sort_series(self.choose_series(slices), where)
         niftis = [
             path
             for path, kind in kinds.items()
             if kind.name == NIFTI and (path == named or IMAGE_NAME.fullmatch(get_stem(path)))
         ]
+        series = {tuple((s.file.path, s.header.frame) for s in own): own for own in chosen}
+        self._series.update(series.items())
         return [
             *(VolumeFiles(where, nifti=path) for path in niftis),
-            *(VolumeFiles(where, slices=series) for series in chosen),
+            *(VolumeFiles(where, slices=places) for places in series),
         ]
+
+    def get_slices(self, volume: VolumeFiles) -> Sequence[ListedSlice]:
+        """Return the slices of a volume from `find_volumes`; none for NIfTI."""
+        return self._series[volume.slices] if volume.slices else ()
 
     def check_volumes(
         self,
@@ -164,60 +148,25 @@ class VolumeFinder(FolderReader):
         self.scale = self.scale or expect_scale(scales, window)
         used = {}
         for k, (volume, result) in enumerate(zip(volumes, results, strict=True)):
-            try:
-                if isinstance(result, DataError):
-                    raise result
-                doubts = judge_scale(result.scale, self.scale, window, self.assume_hu, volume.where)
-            except DataError as error:
-                omission = explain_omission(error, self.broken)
-                self.slice_omissions += [omission] * len(volume.slices)
-                self.file_omissions += [omission] * (not volume.slices)
-                continue
-            used[k] = result
-            self.totals["volumes"] += 1
-            for reason in (*result.reasons, *doubts):
-                self._doubts.setdefault(reason, []).append(self.totals["volumes"])
-            self.changes += result.slice_reasons
-            self.changes += (reason for entry in volume.slices for reason in entry.reasons)
+            unit: Unit = "slices" if volume.slices else "files"
+            with self.notes.skipping(unit, len(volume.slices) or 1):
+                facts = unwrap(result)
+                doubts = judge_scale(facts.scale, self.scale, window, self.assume_hu, volume.where)
+                used[k] = facts
+                self.volume_count += 1
+                for reason in (*facts.reasons, *doubts):
+                    self._doubts.setdefault(reason, []).append(self.volume_count)
+                listed = (reason for entry in self.get_slices(volume) for reason in entry.reasons)
+                self.notes.reasons["slices"] += (*facts.slice_reasons, *listed)
         return used
 
-    def group_patients(
-        self,
-        volumes: Sequence[VolumeFiles],
-        fingerprints: Sequence[Sequence[bytes]],
-        keys: Sequence[str],
-        are_named: bool,
-    ) -> list[str]:
-        """Return `keys`, with one for the volumes that have images or a DICOM patient in common.
-
-        Args:
-            volumes: all volumes that are used
-            fingerprints: those of each volume
-            keys: patient of each volume, as its folder or the table says
-            are_named: whether the table names the patients, so that PatientID does not count
-        """
-        links, guesses = _find_dicom_patients(volumes, are_named)
-        keys = merge_keys(keys, links)
-        owners = [key for key, own in zip(keys, fingerprints, strict=True) for _ in own]
-        merged = merge_keys(owners, [link for own in fingerprints for link in own])
-        roots = dict(zip(owners, merged, strict=True))
-        copies = [_COPY for key in keys if roots.get(key, key) != key]
-        self.findings += count_reasons([*guesses, *copies], len(volumes), "volumes")
-        return [roots.get(key, key) for key in keys]
-
-    def list_notes(self) -> tuple[str, ...]:
+    def format_notes(self) -> tuple[str, ...]:
         """Return all that was left out, changed, guessed or is in doubt."""
-        findings = (
-            *count_reasons(self.file_omissions, self.totals["files"], "files"),
-            *count_reasons([*self.slice_omissions, *self.changes], self.totals["slices"], "slices"),
-            *(self._count_volumes(*doubt) for doubt in sorted(self._doubts.items())),
-            *self.findings,
-        )
-        return tuple(map(str, findings))
+        return self.notes.format(self._count_volumes(*own) for own in sorted(self._doubts.items()))
 
     def _count_volumes(self, reason: Reason, numbers: Sequence[int]) -> Finding:
         """Return a note on some volumes; it tells where to look without naming a file."""
-        total = self.totals["volumes"]
+        total = self.volume_count
         first = f" (the first is number {numbers[0]})" * (len(numbers) < total)
         return Finding(reason.code, reason.text + first, len(numbers), total, "volumes")
 
@@ -251,47 +200,15 @@ class VolumeFinder(FolderReader):
             unique = {
                 (s.header.instance or id(s), s.header.frame, s.header.corner): s for s in group
             }
-            copies = [Reason(codes.DUPLICATE_IMAGE, "left out: copies of other slices")] * (
-                len(group) - len(unique)
-            )
-            self.slice_omissions += copies
+            self.notes.reasons["slices"] += [COPY] * (len(group) - len(unique))
             ordered = tuple(sorted(unique.values(), key=lambda s: s.header.position or 0.0))
             if fault := find_series_fault([entry.header for entry in ordered]):
                 fix = "remove that series, choose another by data.series, or set broken: skip"
                 error = DataError(codes.INVALID_VOLUME, fault, where=where, fix=fix)
-                self.slice_omissions += [explain_omission(error, self.broken)] * len(ordered)
+                self.notes.leave_out("slices", error, len(ordered))
             else:
                 volumes.append(ordered)
         return volumes
-
-
-def identify_volumes(
-    volumes: Sequence[VolumeFiles],
-    fingerprints: Sequence[Sequence[bytes]],
-    names: Sequence[str],
-    are_named: bool,
-) -> tuple[Identity, ...]:
-    """Return the identity of each volume; see `VolumeFinder.group_patients`.
-
-    Args:
-        names: patient of each volume, in words that do not depend on the other volumes
-    """
-    links, _ = _find_dicom_patients(volumes, are_named)
-    return tuple(
-        make_identity([link and f"DICOM {drop_institution(link)}", name], own)
-        for link, name, own in zip(links, names, fingerprints, strict=True)
-    )
-
-
-def _find_dicom_patients(
-    volumes: Sequence[VolumeFiles], are_named: bool
-) -> tuple[list[str], list[Reason]]:
-    """Return the patient of each volume by its headers or else "", and what was guessed."""
-    series = [k for k, volume in enumerate(volumes) if volume.slices and not are_named]
-    headers = [volumes[k].slices[0].header for k in series]
-    patients, guesses = identify_patients(headers, [""] * len(series))
-    links = dict(zip(series, patients, strict=True))
-    return [links.get(k, "") for k in range(len(volumes))], guesses
 
 
 def _list_place(path: Path, where: str) -> list[Path]:

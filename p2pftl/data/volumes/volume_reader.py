@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 
 from p2pftl import codes
-from p2pftl.data.dicom.folder import ListedSlice
+from p2pftl.data.cache.decode_cache import Decoder, Facts
 from p2pftl.data.dicom.pixels import PADDING_HU
+from p2pftl.data.dicom.slice_file import open_slices
+from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.volumes.dicom_series import read_series
 from p2pftl.data.volumes.geometry import Array, Geometry
@@ -28,29 +32,46 @@ _NOT_FINITE = Reason(codes.IMPLAUSIBLE_HU, "filled: NaN and infinite values are 
 
 @dataclass(frozen=True)
 class VolumeFiles:
-    """Location of one volume.
+    """Location of one volume and its masks. It goes to the twins, so it holds no header.
 
     Attributes:
         where: description of it, for error messages
         nifti: its file, None if it is a DICOM series
-        slices: the slices of that series in the order of their positions, or none
+        slices: file and frame of the slices of that series, in the order of their positions
         channel: which volume of a 4-D NIfTI file, None if it has only one
+        masks: file -> "NIfTI", "RTSTRUCT" or "SEG"
+        structures: names of the structures that count; empty for all
     """
 
     where: str
     nifti: Path | None = field(default=None, repr=False)
-    slices: tuple[ListedSlice, ...] = ()
+    slices: tuple[tuple[Path, int], ...] = field(default=(), repr=False)
     channel: int | None = None
+    masks: Mapping[Path, str] = field(default_factory=dict, repr=False)
+    structures: tuple[str, ...] = ()
 
     @property
     def paths(self) -> list[Path]:
-        """All its files."""
-        return [self.nifti] if self.nifti else [*dict.fromkeys(s.file.path for s in self.slices)]
+        """All files of the volume."""
+        return [self.nifti] if self.nifti else [*dict.fromkeys(path for path, _ in self.slices)]
 
-    @property
-    def scanner(self) -> str:
-        """Acquisition group, "" if unknown."""
-        return self.slices[0].header.scanner if self.slices else ""
+    def read_first_header(self) -> SliceHeader:
+        """Read the header of the first slice of a series."""
+        path, frame = self.slices[0]
+        with open_slices(path, self.where) as (headers, _):
+            return headers[frame]
+
+
+class VolumeDecoder(Decoder[VolumeFiles, Facts]):
+    """Base of decoders that read a volume and its masks."""
+
+    task: ClassVar[str] = "volumes"
+
+    def list_files(self, item: VolumeFiles) -> Sequence[Path]:
+        return [*item.paths, *item.masks]
+
+    def describe_item(self, item: VolumeFiles) -> str:
+        return repr(([frame for _, frame in item.slices], item.channel, item.structures))
 
 
 @dataclass(frozen=True)
@@ -58,7 +79,6 @@ class VolumeFacts:
     """What reading a volume has shown.
 
     Attributes:
-        geometry: where its voxels lie
         scale: what its values seem to be, one of `scales.SCALES`
         fingerprints: what it shares with copies: one for each DICOM slice, or for a NIfTI file
         reasons: what was changed in the volume, or is in doubt
@@ -95,7 +115,7 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeFacts]:
         reasons += changes
         fingerprints = [hashlib.sha256(hu.data).digest()]
     else:
-        hu, geometry, fingerprints, slice_reasons = read_series(files.slices)
+        hu, geometry, fingerprints, slice_reasons = read_series(files.slices, files.where)
         if not fingerprints:
             raise NotASliceError(codes.CONSTANT_IMAGE, "their series is blank", where=files.where)
     _check_extent(geometry, files.where)

@@ -250,15 +250,15 @@ def test_the_catalogue_holds_no_identifier_and_slices_lie_in_the_order_of_space(
     root = folder(tmp_path / "d")
     for i, path in enumerate(sorted((root / f"{SECRET}0").iterdir())):
         path.rename(path.with_name(f"{'zxay'[i]}.dcm"))
-    survey = Dicom(str(root), label="kernel").survey()
-    samples = survey.catalogue.samples
-    assert survey.catalogue.classes == ("SIEMENS B40f", "SIEMENS B70f")
+    catalogue = Dicom(str(root), label="kernel").list_samples({}, 0)
+    samples = catalogue.samples
+    assert catalogue.classes == ("SIEMENS B40f", "SIEMENS B70f")
     assert Counter((s.patient, s.scanner, s.label) for s in samples) == {
         ("p0001", "SIEMENS B70f", 1): 4,
         ("p0002", "SIEMENS B40f", 0): 4,
     }
     assert SECRET not in "".join(f"{s.patient}{s.scanner}{s.split}" for s in samples) + str(
-        survey.findings
+        catalogue.notes
     )
     places = [read_header(Path(s.file)).position for s in samples]
     assert places == sorted(places[:4]) + sorted(places[4:])
@@ -287,12 +287,12 @@ def test_blocks_keep_both_kernels_of_one_position_together(tmp_path: Path) -> No
             write(
                 tmp_path / kernel_name / f"{i}.dcm", tags | {0x00181210: ("SH", text(kernel_name))}
             )
-    whole = Dicom(str(tmp_path), label="kernel").survey()
-    assert {s.patient for s in whole.catalogue.samples} == {"p0001"}
-    cut = Dicom(str(tmp_path), label="kernel", block=4).survey()
-    assert [f.code for f in cut.findings] == ["E329", "E306"]
+    whole = Dicom(str(tmp_path), label="kernel").list_samples({}, 0)
+    assert {s.patient for s in whole.samples} == {"p0001"}
+    cut = Dicom(str(tmp_path), label="kernel", block=4).list_samples({}, 0)
+    assert [note[:4] for note in cut.notes] == ["E329", "E306"]
     blocks: dict[str, list[float]] = {}
-    for sample in cut.catalogue.samples:
+    for sample in cut.samples:
         position = read_header(Path(sample.file)).position
         assert position is not None
         blocks.setdefault(sample.patient, []).append(position)
@@ -353,8 +353,8 @@ def test_a_series_that_is_not_of_one_piece_is_noticed(
         root / f"{SECRET}0" / "3.dcm",
         elements(patient=f"{SECRET}0", series="1.2.0", instance="1.2.0.3", z=9.0) | change,
     )
-    findings = Dicom(str(root), label="kernel").survey().findings
-    assert any(f.code == "E327" and says in f.problem for f in findings), findings
+    findings = Dicom(str(root), label="kernel").list_samples({}, 0).notes
+    assert any(note.startswith("E327") and says in note for note in findings), findings
 
 
 def test_skipping_leaves_bad_files_out_and_names_their_codes_only(tmp_path: Path) -> None:
@@ -363,11 +363,15 @@ def test_skipping_leaves_bad_files_out_and_names_their_codes_only(tmp_path: Path
     (root / "empty.dcm").write_bytes(b"")
     write(root / "flat.dcm", elements(instance="9", series="9") | {PIXELS: ("OW", b"\1\0" * 1024)})
     source = Dicom(str(root), size=16, label="kernel", broken="skip")
-    survey = source.survey()
-    assert [(f.code, f.count) for f in survey.findings] == [("E310", 1), ("E319", 1), ("E332", 1)]
-    assert SECRET not in str(survey.findings)
-    assert len(source.read(survey.catalogue.samples)) == 8
-    catch_dicom_error(lambda: Dicom(str(root), label="kernel").survey(), "E310")
+    catalogue = source.list_samples({}, 0)
+    assert list_counts(catalogue.notes) == [
+        "E310 1 of 11 files",
+        "E319 1 of 11 files",
+        "E332 1 of 9 slices",
+    ]
+    assert SECRET not in str(catalogue.notes)
+    assert len(source.read(catalogue.samples)) == 8
+    catch_dicom_error(lambda: Dicom(str(root), label="kernel").list_samples({}, 0), "E310")
 
 
 def test_files_that_do_not_claim_to_be_dicom_are_passed_over(tmp_path: Path) -> None:
@@ -527,9 +531,9 @@ def test_dead_links_and_pipes_are_left_out_if_asked_for(tmp_path: Path) -> None:
     pipe(root)
     os.mkfifo(root / "IM0001")  # DICOM files often have no suffix
     (root / "IM0002").symlink_to(root / SECRET / "nowhere")
-    survey = Dicom(str(root), label="kernel", broken="skip").survey()
-    assert len(survey.catalogue.samples) == 8
-    assert list_counts(survey.findings) == ["E301 2 of 12 files", "E308 2 of 12 files"]
+    catalogue = Dicom(str(root), label="kernel", broken="skip").list_samples({}, 0)
+    assert len(catalogue.samples) == 8
+    assert list_counts(catalogue.notes) == ["E301 2 of 12 files", "E308 2 of 12 files"]
 
 
 @pytest.mark.skipif(os.name == "nt", reason="permissions are of the POSIX kind")
@@ -641,8 +645,8 @@ def test_real_slices_of_four_vendors_are_read_as_pydicom_reads_them() -> None:
 
 @needs_real
 def test_the_real_folder_is_catalogued_by_patient_scanner_and_box() -> None:
-    survey = Dicom(str(REAL), boxes=str(REAL / "annotations_voc")).survey()
-    samples = survey.catalogue.samples
+    catalogue = Dicom(str(REAL), boxes=str(REAL / "annotations_voc")).list_samples({}, 0)
+    samples = catalogue.samples
     assert Counter(s.scanner for s in samples) == {
         "PHILIPS L": 10,
         "PHILIPS B": 10,
@@ -653,7 +657,7 @@ def test_the_real_folder_is_catalogued_by_patient_scanner_and_box() -> None:
     }
     assert Counter(s.label for s in samples) == {1: 37, 0: 17}
     assert len({s.patient for s in samples}) == 9
-    assert [(f.code, f.count) for f in survey.findings] == [("E326", 1), ("E329", 2)]
+    assert list_counts(catalogue.notes) == ["E326 1 of 54 slices", "E329 2 of 16 studies"]
 
 
 @needs_real

@@ -67,9 +67,9 @@ def test_a_site_may_lack_a_class_and_spell_another_in_capitals(tmp_path: Path) -
     (tmp_path / "south" / "Normal").mkdir(parents=True)
     Image.fromarray(levels(7)).save(tmp_path / "south" / "Normal" / "1.png")
     source = Images(str(tmp_path), folders="scanner/class")
-    assert "empty" in catch_image_error(source.survey, "E303").fix
+    assert "empty" in catch_image_error(lambda: source.list_samples({}, 0), "E303").fix
     (tmp_path / "south" / "leasion").mkdir()
-    assert "leasion" in catch_image_error(source.survey, "E303").problem
+    assert "leasion" in catch_image_error(lambda: source.list_samples({}, 0), "E303").problem
     (tmp_path / "south" / "leasion").rename(tmp_path / "south" / "lesion")
     assert source.list_samples({}, 0).classes == ("lesion", "normal")
 
@@ -89,7 +89,7 @@ def test_hu_in_16_bits_keep_their_contrast_or_the_error_says_how(
         (tmp_path / name).mkdir()
         stored = (hu + number + offset).astype(np.uint16 if offset else np.int32)
         Image.fromarray(stored).save(tmp_path / name / f"1.{suffix}")
-    error = catch_image_error(Images(str(tmp_path)).survey, "E330")
+    error = catch_image_error(lambda: Images(str(tmp_path)).list_samples({}, 0), "E330")
     assert error.fix.endswith(f"[{offset - 550}, 1500]")
     source = Images(str(tmp_path), size=16, window=(offset - 550, 1500))
     pixels = source.read(source.list_samples({}, 0).samples).pixels
@@ -99,7 +99,10 @@ def test_hu_in_16_bits_keep_their_contrast_or_the_error_says_how(
 def test_values_beyond_the_bits_are_refused(tmp_path: Path) -> None:
     Image.fromarray(levels(1).astype(np.uint16) * 255).save(folder(tmp_path) / "a" / "deep.png")
     assert (
-        "beyond 12 bits" in catch_image_error(Images(str(tmp_path), bits=12).survey, "E330").problem
+        "beyond 12 bits"
+        in catch_image_error(
+            lambda: Images(str(tmp_path), bits=12).list_samples({}, 0), "E330"
+        ).problem
     )
 
 

@@ -18,7 +18,7 @@ from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError
 from p2pftl.rng import make_generator
-from tests.data.wording import has_parts
+from tests.data.wording import has_parts, list_counts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
 
@@ -143,13 +143,13 @@ def test_blocks_of_consecutive_files_of_one_class_count_as_one_patient(tmp_path:
 def test_identical_files_are_one_patient_even_across_blocks(tmp_path: Path) -> None:
     root = folder(tmp_path / "d", 8)
     (root / "a" / "case (8).png").write_bytes((root / "a" / "case (1).png").read_bytes())
-    survey = Images(str(root), block=2).survey()
-    patients = {Path(s.file).stem: s.patient for s in survey.catalogue.samples if s.label == 0}
+    catalogue = Images(str(root), block=2).list_samples({}, 0)
+    patients = {Path(s.file).stem: s.patient for s in catalogue.samples if s.label == 0}
     assert (
         patients["case (1)"] == patients["case (2)"] == patients["case (7)"] == patients["case (8)"]
     )
     assert len(set(patients.values())) == 3
-    assert [(f.code, f.count) for f in survey.findings] == [("E305", 1), ("E306", 1)]
+    assert list_counts(catalogue.notes) == ["E305 1 of 16 images", "E306"]
 
 
 def test_scanner_folders_hold_class_folders(tmp_path: Path) -> None:
@@ -321,9 +321,9 @@ def test_a_bad_picture_is_refused_before_it_is_decoded(
     spoil(root / "a" / "SECRET.png")
     error = catch_image_error(lambda: Images(str(root)).list_samples({}, 0), "E330")
     assert "file 1 of 7" in error.where
-    survey = Images(str(root), broken="skip").survey()
-    assert [(f.code, f.count) for f in survey.findings] == [("E330", 1), ("E306", 1)]
-    assert len(survey.catalogue.samples) == 6
+    catalogue = Images(str(root), broken="skip").list_samples({}, 0)
+    assert list_counts(catalogue.notes) == ["E330 1 of 7 files", "E306"]
+    assert len(catalogue.samples) == 6
 
 
 def test_a_picture_cut_short_is_refused_and_one_of_one_grey_counted(tmp_path: Path) -> None:
@@ -333,7 +333,7 @@ def test_a_picture_cut_short_is_refused_and_one_of_one_grey_counted(tmp_path: Pa
     cut = root / "a" / "case (1).png"
     cut.write_bytes(cut.read_bytes()[:200])
     catch_image_error(lambda: source.read(samples), "E330")
-    assert "file 1 of 6" in catch_image_error(source.survey, "E330").where
+    assert "file 1 of 6" in catch_image_error(lambda: source.list_samples({}, 0), "E330").where
     Image.new("L", (24, 24), 7).save(cut)
     catalogue = source.list_samples({}, 0)
     assert catalogue.notes[0].startswith("E332 1 of 6 files ")
@@ -394,26 +394,26 @@ def test_what_is_no_file_is_named_by_its_number_or_left_out(
 ) -> None:
     root = folder(tmp_path / "d")
     make(root / "a" / "case (3)b.png")
-    error = catch_image_error(lambda: Images(str(root)).survey(), code)
+    error = catch_image_error(lambda: Images(str(root)).list_samples({}, 0), code)
     assert error.where.startswith(f"{root}: file 4 of 13")
     assert says in error.problem
-    survey = Images(str(root), broken="skip").survey()
-    assert len(survey.catalogue.samples) == 12
-    finding, _ = survey.findings
+    catalogue = Images(str(root), broken="skip").list_samples({}, 0)
+    assert len(catalogue.samples) == 12
+    finding, _ = catalogue.notes
     assert has_parts(str(finding), f"{code} 1 of 13 files", says)
 
 
 @pytest.mark.parametrize("name", [b"b\x1b[31m", b"b\xff"])
 def test_a_class_whose_name_cannot_be_shown_is_refused(tmp_path: Path, name: bytes) -> None:
     root = folder(tmp_path / "d", classes=("a", os.fsdecode(name)))
-    error = catch_image_error(lambda: Images(str(root)).survey(), "E333")
+    error = catch_image_error(lambda: Images(str(root)).list_samples({}, 0), "E333")
     assert "rename" in error.fix
 
 
 def test_a_class_folder_that_is_a_dead_link_is_never_left_out(tmp_path: Path) -> None:
     root = folder(tmp_path / "d")
     dead_link(root / "c")
-    error = catch_image_error(lambda: Images(str(root), broken="skip").survey(), "E301")
+    error = catch_image_error(lambda: Images(str(root), broken="skip").list_samples({}, 0), "E301")
     assert "link" in error.problem
 
 

@@ -1,0 +1,152 @@
+"""Turn the images or volumes that a data source has found into its catalogue."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from p2pftl import codes
+from p2pftl.data.class_names import number_classes, unify_spellings
+from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource
+from p2pftl.data.findings import Finding
+from p2pftl.data.manifest import ManifestRow
+from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
+from p2pftl.errors import DataError
+
+NO_ROW = ManifestRow("", Path(), "")
+
+
+@dataclass(slots=True, repr=False)
+class ListedItem:
+    """An image or volume on its way to a `Sample`. The functions of this module complete it.
+
+    Attributes:
+        where: description of it, for error messages
+        fingerprints: what it shares with its copies only; of a volume maybe one for each slice
+        content: plain values that change with its pixels, masks or boxes
+        patient: key of its patient in this listing
+        names: names of its patient that do not depend on the other items, the most reliable first
+        row: gives its split, scanner and targets
+        scanner: its scanner if `row` names none
+    """
+
+    file: Path
+    index: int
+    where: str
+    fingerprints: Sequence[bytes]
+    content: object
+    patient: str
+    names: Sequence[str]
+    row: ManifestRow = NO_ROW
+    class_name: str = ""
+    scanner: str = ""
+    label: int = 0
+    make_sample: Callable[..., Sample] = Sample
+
+
+def unify_labels(items: Sequence[ListedItem], source: SiteSource, unit: str) -> tuple[Finding, ...]:
+    """Give each class one spelling, and return the notes; `unit` is a plural such as "slices"."""
+    if source.targets:
+        return ()
+    names, sites = [item.class_name for item in items], [item.row.scanner for item in items]
+    names, findings = unify_spellings(names, sites, source.get_declared_classes(), unit)
+    for item, name in zip(items, names, strict=True):
+        item.class_name = name
+    return findings
+
+
+def number_labels(items: Sequence[ListedItem], source: SiteSource, root: str) -> tuple[str, ...]:
+    """Set the labels, and return `Catalogue.classes`. Raises the errors of `number_classes`."""
+    if source.targets:
+        return source.targets
+    names, places = [item.class_name for item in items], [item.where for item in items]
+    order = source.get_declared_classes()
+    classes, labels = number_classes(names, order, places, root, source.at_site)
+    for item, label in zip(items, labels, strict=True):
+        item.label = label
+    return classes
+
+
+def find_originals(items: Sequence[ListedItem], *, same_patient: bool) -> list[ListedItem]:
+    """Return for each image the first with its pixels, which is itself unless it is a copy.
+
+    Raises:
+        DataError: E305 if a copy has another class, value or split, or with `same_patient` another
+            patient in the table
+    """
+
+    def describe(item: ListedItem) -> object:
+        return item.class_name, item.row.targets, item.row.split, same_patient and item.row.patient
+
+    firsts: dict[bytes, ListedItem] = {}
+    originals = [firsts.setdefault(item.fingerprints[0], item) for item in items]
+    for item, first in zip(items, originals, strict=True):
+        if item is not first and describe(item) != describe(first):
+            other = "class, split or patient" if same_patient else "class, value or split"
+            problem = f"is the same image as another, under another {other}"
+            fix = f"see {first.where}; keep one"
+            raise DataError(codes.DUPLICATE_IMAGE, problem, where=item.where, fix=fix)
+    return originals
+
+
+def pseudonymize_patients(items: Sequence[ListedItem]) -> int:
+    """Replace the keys of the patients by pseudonyms; patients with an image in common are one.
+
+    Returns:
+        The number of items that have gone to another patient.
+    """
+    owners = [item.patient for item in items for _ in item.fingerprints]
+    merged = merge_keys(owners, [link for item in items for link in item.fingerprints])
+    roots = dict(zip(owners, merged, strict=True))
+    moved = sum(roots[item.patient] != item.patient for item in items)
+    pseudonyms = pseudonymize_keys([roots[item.patient] for item in items])
+    for item, pseudonym in zip(items, pseudonyms, strict=True):
+        item.patient = pseudonym
+    return moved
+
+
+def build_catalogue(
+    items: Sequence[ListedItem],
+    classes: tuple[str, ...],
+    unit: Literal["HU", "grey"],
+    notes: tuple[str, ...],
+    group: Group = "patient",
+    scale: str = "",
+) -> Catalogue:
+    """Return the catalogue of items that have their labels and pseudonyms, in their order."""
+    samples = tuple(
+        item.make_sample(
+            str(item.file),
+            item.index,
+            item.label,
+            item.patient,
+            item.row.scanner or item.scanner,
+            item.row.split,
+            item.row.targets,
+        )
+        for item in items
+    )
+    columns = zip(*(sample.targets for sample in samples), strict=True)
+    return Catalogue(
+        samples,
+        classes,
+        synthetic=False,
+        unit=unit,
+        notes=notes,
+        amounts=tuple(classes[k] for k, values in enumerate(columns) if {*values} - {None, 0, 1}),
+        checksum=hash_samples(samples, [item.content for item in items]),
+        group=group,
+        identities=tuple(make_identity(item.names, item.fingerprints) for item in items),
+        scale=scale,
+    )
+
+
+def explain_missing_patients(advice: str) -> Finding:
+    """Return the note for data whose single images are split."""
+    return Finding(
+        codes.PATIENT_IDENTITY,
+        "no patients are named, so single images are split; if several are of one patient, scores"
+        f" are optimistic: {advice}",
+    )

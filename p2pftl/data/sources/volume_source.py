@@ -1,0 +1,90 @@
+"""What the data sources `volumes` and `labelled_volumes` have in common."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Any, cast
+
+from annotated_types import Interval
+
+from p2pftl import codes
+from p2pftl.data.cache.decode_cache import Decoded
+from p2pftl.data.cohort import Catalogue, Sample
+from p2pftl.data.dicom.folder import DicomSource
+from p2pftl.data.dicom.patient_ids import drop_institution, identify_patients
+from p2pftl.data.findings import Reason, count_reasons
+from p2pftl.data.patients import merge_keys
+from p2pftl.data.sources.listing import ListedItem, build_catalogue, pseudonymize_patients
+from p2pftl.data.volumes.dicom_series import make_changed_error
+from p2pftl.data.volumes.nifti import require_volume_readers
+from p2pftl.data.volumes.volume_finder import VolumeFinder
+from p2pftl.data.volumes.volume_reader import VolumeDecoder, VolumeFiles
+
+Spacing = Annotated[float, Interval(ge=0.1, le=50)]
+_COPY = Reason(
+    codes.DUPLICATE_IMAGE, "have the same images as others, and count as the same patient"
+)
+
+
+@dataclass(frozen=True)
+class VolumeSample(Sample):
+    """A sample with its files and their checksum when listed, so that no twin lists them again."""
+
+    files: VolumeFiles = field(kw_only=True, repr=False, compare=False)
+    checksum: bytes = field(kw_only=True, repr=False, compare=False)
+
+
+@dataclass(frozen=True)
+class VolumeSource(DicomSource):
+    """Base of the data sources of volumes in NIfTI or DICOM files.
+
+    Attributes:
+        series: which DICOM series are used; null: all
+        broken: refuse the data if a file is bad or a series is no volume, or skip and count it
+        assume_hu: take values for HU whose DICOM header says that their unit is unspecified
+    """
+
+    def _make_finder(self) -> VolumeFinder:
+        require_volume_readers()
+        return self._make_reader(VolumeFinder)
+
+    def _load(
+        self, decoder: VolumeDecoder[Any], samples: Sequence[Sample]
+    ) -> Iterator[Decoded[Any]]:
+        """Yield the entry of each sample; raise E341 if its files have changed."""
+        listed = cast("Sequence[VolumeSample]", samples)
+        entries = self.open_cache().load(decoder, [sample.files for sample in listed])
+        for sample, decoded in zip(listed, entries, strict=True):
+            if decoded.facts.checksum != sample.checksum:
+                raise make_changed_error(sample.files.where)
+            yield decoded
+
+
+def build_volume_catalogue(
+    items: Sequence[ListedItem],
+    volumes: Sequence[VolumeFiles],
+    classes: tuple[str, ...],
+    finder: VolumeFinder,
+    are_named: bool,
+) -> Catalogue:
+    """Return the catalogue; volumes with images or a DICOM patient in common are of one patient.
+
+    Args:
+        volumes: the files of each item, as `finder` has found them
+        are_named: whether a table names the patients, so that PatientID does not count
+    """
+    headers = {k: finder.get_slices(own)[0].header for k, own in enumerate(volumes) if own.slices}
+    for k, header in headers.items():
+        items[k].scanner = header.scanner
+    unnamed = {} if are_named else headers
+    patients, guesses = identify_patients([*unnamed.values()], [""] * len(unnamed))
+    links = dict(zip(unnamed, patients, strict=True))
+    for k, link in links.items():
+        items[k].names = (f"DICOM {drop_institution(link)}", *items[k].names)
+    keys = merge_keys([item.patient for item in items], map(links.get, range(len(items))))
+    for item, key in zip(items, keys, strict=True):
+        item.patient = key
+    copies = [_COPY] * pseudonymize_patients(items)
+    finder.notes.findings += count_reasons([*guesses, *copies], len(items), "volumes")
+    return build_catalogue(items, classes, "HU", finder.format_notes(), scale=finder.scale)
