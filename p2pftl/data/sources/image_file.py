@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar
+from typing import BinaryIO, ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -153,43 +153,32 @@ def _open_image(path: Path, where: str) -> Iterator[Image.Image]:
 
     Pillow's warnings are off inside the context.
     """
-    problem: DataError | None = None
-    image: Image.Image | None = None
-    with open_file(path, where, FILE_CAP) as file, warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        try:
-            image = Image.open(file, formats=sorted(set(FORMATS.values())))
-        except Image.DecompressionBombError:
-            problem = DataError(
-                codes.UNREADABLE_IMAGE,
-                f"has more than {PIXEL_CAP >> 20} million pixels",
-                where=where,
-                fix="scale it down",
-            )
-        except Exception:
-            problem = DataError(
-                codes.UNREADABLE_IMAGE,
-                "is not an image of a known format",
-                where=where,
-                fix="allowed: " + ", ".join(sorted(FORMATS)),
-            )
-        if problem or image is None:
-            raise problem or DataError(codes.UNREADABLE_IMAGE, "cannot be opened", where=where)
-        with image:
-            _check_image(image, where)
-            yield image
+    with (
+        open_file(path, where, FILE_CAP) as file,
+        warnings.catch_warnings(action="ignore"),
+        _identify_image(file, where) as image,
+    ):
+        _check_image(image, where)
+        yield image
+
+
+def _identify_image(file: BinaryIO, where: str) -> Image.Image:
+    """Return the image in a file, unless its format is unknown or it has too many pixels."""
+    problem, fix = f"has more than {PIXEL_CAP >> 20} million pixels", "scale it down"
+    try:
+        image = Image.open(file, formats=sorted(set(FORMATS.values())))
+        if image.width * image.height <= PIXEL_CAP:
+            return image
+    except Image.DecompressionBombError:
+        pass
+    except Exception:
+        problem, fix = "is not an image of a known format", "allowed: " + ", ".join(sorted(FORMATS))
+    raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
 
 
 def _check_image(image: Image.Image, where: str) -> None:
     fix = "export it as 8-bit grey, or set broken: skip"
     width, height = image.size
-    if width * height > PIXEL_CAP:
-        raise DataError(
-            codes.UNREADABLE_IMAGE,
-            f"has more than {PIXEL_CAP >> 20} million pixels",
-            where=where,
-            fix="scale it down",
-        )
     if min(width, height) < 8:
         problem = f"is {width} x {height} pixels; at least 8 x 8 are needed"
         raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)

@@ -30,7 +30,7 @@ from p2pftl.data.volumes.case_reader import CaseDecoder, CaseFacts, find_case_fi
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.data.volumes.volume_finder import VolumeFinder
-from p2pftl.data.volumes.volume_reader import VolumeFiles
+from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
 from p2pftl.errors import DataError, suggest_name
 
 MAX_STRUCTURES = 255
@@ -184,17 +184,22 @@ class Volumes(VolumeSource):
         volumes = [files for _, _, files in found]
         decoded = self.open_cache().index(decoder, volumes)
         complete = {*self.complete, *_find_complete(listing, decoder.patterns, decoded)}
-        results = [
-            facts if isinstance(facts, DataError) else _list_case(*own, decoder, facts, complete)
-            for own, facts in zip(found, decoded, strict=True)
-        ]
-        checked = [own if isinstance(own, DataError) else own.facts.volume for own in results]
-        used, total = finder.check_volumes(volumes, checked, self.window), len(listing.cases)
+        cases: dict[int, _ListedCase] = {}
+        results: list[VolumeFacts | DataError] = []
+        for k, ((index, case, files), facts) in enumerate(zip(found, decoded, strict=True)):
+            if isinstance(facts, DataError):
+                results.append(facts)
+                continue
+            known = {*facts.boxes, *complete} & set(case.structures or decoder.patterns)
+            contoured = tuple(name for name in decoder.patterns if name in known)
+            cases[k] = _ListedCase(index, case, files, facts, contoured)
+            results.append(facts.volume if known else _make_no_structure_error(case.where))
+        used, total = finder.check_volumes(volumes, results, self.window), len(listing.cases)
         if not used:
             raise finder.notes.make_empty_error("volume", self.path)
         problem = "have no volume that is used"
         finder.notes.add_share(codes.INVALID_VOLUME, problem, total - len(used), total, "cases")
-        return [cast("_ListedCase", results[k]) for k in used]
+        return [cases[k] for k in used]
 
     def _choose_patterns(self, listing: CaseList) -> dict[str, str]:
         """Return structure -> pattern of its names.
@@ -242,26 +247,14 @@ def _match_labels(patterns: Mapping[str, str], labels: Collection[str]) -> set[s
     return {name for name in patterns for label in labels if re.fullmatch(patterns[name], label)}
 
 
-def _list_case(
-    index: int,
-    case: Case,
-    files: VolumeFiles,
-    decoder: CaseDecoder,
-    facts: CaseFacts,
-    complete: Collection[str],
-) -> _ListedCase | DataError:
-    """Return a case with its contoured structures, or E333 if it has none."""
-    known = {*facts.boxes, *complete} & set(case.structures or decoder.patterns)
-    if not known:
-        return DataError(
-            codes.INVALID_LABEL,
-            "the masks have none of the structures",
-            where=case.where,
-            fix="check the names in data.structures; if the patient has none, name them in"
-            " data.complete; else set broken: skip",
-        )
-    contoured = tuple(name for name in decoder.patterns if name in known)
-    return _ListedCase(index, case, files, facts, contoured)
+def _make_no_structure_error(where: str) -> DataError:
+    return DataError(
+        codes.INVALID_LABEL,
+        "the masks have none of the structures",
+        where=where,
+        fix="check the names in data.structures; if the patient has none, name them in"
+        " data.complete; else set broken: skip",
+    )
 
 
 def _explain_missing_structures(
