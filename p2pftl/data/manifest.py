@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl import codes
+from p2pftl.data.archives import list_unfolded_files
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Finding, Reason
 from p2pftl.data.tables import Table, read_table
@@ -217,6 +218,12 @@ def resolve_cell_path(cell: str, folder: Path, where: str) -> Path:
             fix="paths are relative to data.path, or to the folder of the table",
         )
     return path
+
+
+def list_table_paths(root: str) -> list[Path]:
+    """Return the files of `list_unfolded_files`, spelt as `resolve_cell_path` spells them."""
+    files = list_unfolded_files(root)
+    return [Path(os.path.normpath(file)) if ".." in file.parts else file for file in files]
 
 
 def _parse_manifest_row(

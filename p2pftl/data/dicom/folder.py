@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Literal, TypeVar
 
 from p2pftl import codes
-from p2pftl.data.archives import explain_other_file, list_unfolded_files
+from p2pftl.data.archives import explain_other_file
 from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder, SliceFacts
@@ -30,7 +30,7 @@ from p2pftl.data.findings import (
     unwrap,
 )
 from p2pftl.data.kernel_table import BuiltInKernel
-from p2pftl.data.manifest import NOT_IN_TABLE, Manifest, ManifestRow
+from p2pftl.data.manifest import NOT_IN_TABLE, Manifest, ManifestRow, list_table_paths
 from p2pftl.errors import DataError
 
 SUFFIXES = frozenset({".dcm", ".dicom", ".ima"})
@@ -82,7 +82,7 @@ class FolderReader:
         Raises:
             DataError: E301, E307, E308
         """
-        paths = [Path(os.path.normpath(path)) for path in list_unfolded_files(root)]
+        paths = list_table_paths(root)
         rows = {row.file: row for row in manifest.rows if not row.id} if manifest else {}
         others = self.find_other_formats([path for path in paths if path not in rows])
 

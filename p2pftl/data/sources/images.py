@@ -44,6 +44,7 @@ from p2pftl.data.manifest import (
     NOT_IN_TABLE,
     ManifestRow,
     check_has_table,
+    list_table_paths,
     read_manifest,
 )
 from p2pftl.data.patients import (
@@ -204,8 +205,7 @@ class Images(SiteSource):
         notes.findings += manifest.findings
         rows = _list_table_images(manifest.rows, notes)
         if self.path is not None:  # a table's own folder can hold anything
-            found = {Path(os.path.normpath(path)) for path in list_unfolded_files(self.path)}
-            unlisted = found - {row.file for row in rows}
+            unlisted = {*list_table_paths(self.path)} - {row.file for row in rows}
             notes.reasons["files"] += [NOT_IN_TABLE for path in unlisted if _is_image(path)]
         return rows, {row.where: row.file for row in manifest.rows}
 
