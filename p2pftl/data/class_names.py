@@ -63,7 +63,6 @@ def number_classes(
     """Return the class names and the class number of each image.
 
     Args:
-        names: class name of each image
         order: class names in label order, None for natural order
         places: description of each image, for error messages
         root: description of the data set, for error messages
@@ -93,11 +92,7 @@ def number_classes(
 
 
 def check_missing_names(missing: Sequence[str], unused: Sequence[str], where: str) -> None:
-    """Check that a declared class which a site's list of labels lacks has no other name there.
-
-    Args:
-        missing: declared classes that the list lacks
-        unused: labels of the list that belong to no declared class
+    """Check that no declared class is `missing` from a site's labels while one is `unused`.
 
     Raises:
         DataError: E333 if there are both

@@ -326,8 +326,7 @@ class SiteSource(DataSource):
 class PatientSplit(Protocol):
     """Interface of splits, which divide patients among twins (entry point `p2pftl.split`).
 
-    Attributes:
-        needs_classes: whether it makes the twins differ in their classes
+    One that makes the twins differ in their classes sets `needs_classes`.
     """
 
     needs_classes: ClassVar[bool] = False
@@ -340,9 +339,6 @@ class PatientSplit(Protocol):
         seed: int,
     ) -> dict[str, list[str]]:
         """Return the patient keys of each twin. Every patient occurs exactly once.
-
-        Args:
-            patients: patient key -> samples
 
         Raises:
             DataError: E303 or E304 if that is impossible

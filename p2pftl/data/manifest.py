@@ -66,12 +66,7 @@ class ManifestRow:
 
 @dataclass(frozen=True)
 class Manifest:
-    """A table of images.
-
-    Attributes:
-        findings: what was guessed in reading it
-        id_field: field of SliceHeader that the ids of the rows are values of, "" for files
-    """
+    """A table of images; its ids are values of the `id_field` of SliceHeader, "" for files."""
 
     rows: tuple[ManifestRow, ...]
     findings: tuple[Finding, ...] = ()

@@ -24,11 +24,7 @@ def hash_pixels(pixels: npt.NDArray[np.generic]) -> bytes:
 
 
 def hash_samples(samples: Sequence[Sample], contents: Iterable[object]) -> str:
-    """Return the checksum of a catalogue.
-
-    Args:
-        contents: for each sample plain values that change with its pixels, masks or boxes
-    """
+    """Return a catalogue's checksum; the plain `contents` change with pixels, masks or boxes."""
     checksum = hashlib.sha256()
     for s, content in zip(samples, contents, strict=True):
         facts = content, s.label, s.targets, s.patient, s.scanner, s.split
@@ -57,9 +53,7 @@ def is_distinctive(hu: npt.NDArray[np.float32]) -> bool:
 def merge_keys(keys: Sequence[str], links: Iterable[Hashable]) -> list[str]:
     """Return the keys, with one for all whose items have a link in common (union-find).
 
-    Args:
-        keys: key of each item, such as its patient
-        links: link of each item, such as the hash of its pixels; an empty one links nothing
+    Each item has a key, such as its patient, and a link, such as a hash; an empty link is none.
     """
     parents: dict[str, str] = {}
 

@@ -71,12 +71,7 @@ _Batches = Iterator[tuple[list[_Origin], Cohort]]
 
 @dataclass
 class Predictions:
-    """Predictions of a model for a set of files.
-
-    Attributes:
-        rows: for each image, volume or box its file, and the answer
-        notes: what was left out, changed or guessed in reading
-    """
+    """A row for each image, volume or box, and notes on what reading left out or changed."""
 
     rows: list[Row] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)

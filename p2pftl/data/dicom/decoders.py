@@ -51,13 +51,7 @@ class HeaderDecoder(FileDecoder[list[SliceHeader]]):
 
 @dataclass(frozen=True)
 class SliceFacts:
-    """Properties of the pixels of a slice.
-
-    Attributes:
-        fingerprint: what it shares with its copies only
-        reasons: what was changed in it, or is in doubt
-        side_mm: its longer side in mm, 0 if unknown
-    """
+    """A slice's `fingerprint_slice`, what was changed in it, and its longer side (0: unknown)."""
 
     fingerprint: bytes
     reasons: tuple[Reason, ...]

@@ -44,13 +44,7 @@ _UNSPECIFIED = Reason(
 
 @dataclass(slots=True)
 class ListedSlice:
-    """A CT slice of a patient.
-
-    Attributes:
-        row: the line of the table for it
-        fingerprint: what it shares with its copies only; empty before its pixels are checked
-        reasons: what was changed in it, or is in doubt
-    """
+    """A CT slice, its line of the table, and the `SliceFacts` that are known so far."""
 
     file: ListedFile
     header: SliceHeader

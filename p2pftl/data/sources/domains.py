@@ -183,11 +183,6 @@ class Domains(DataSource):
     ) -> dict[str, Shard]:
         """Return a shard per twin, with training, validation and test samples of its own domain.
 
-        Args:
-            catalogue: samples of all domains
-            test: fraction of the patients for the test set
-            validation: fraction of the patients for validation
-
         Raises:
             DataError: E304, E306
         """
@@ -262,11 +257,7 @@ def make_twin_shards(
 ) -> dict[str, Shard]:
     """Return a shard per twin: its own domain, or its part of a common source.
 
-    Args:
-        split: divides the patients among the twins; not used with `domains`
-        test: fraction of the patients for the test set
-        validation: fraction of each twin's patients for validation
-        left_out_sites: see `split_into_shards`; not used with `domains`
+    The arguments are those of `split_into_shards`; `domains` uses no split and leaves out no site.
 
     Raises:
         DataError: E304, E306

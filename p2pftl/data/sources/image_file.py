@@ -82,7 +82,6 @@ class PictureDecoder(FileDecoder[ImageFacts]):
     Its errors are E301, E307, E308, E315, E330 and E332.
 
     Attributes:
-        size: side of the result in pixels
         deep_range: the values of a 16-bit image that become black and white
         stretch: whether an image that is not square is stretched, or gets a black border
     """

@@ -87,7 +87,6 @@ class CaseFacts:
     Attributes:
         grid: the training grid
         boxes: structure -> start and stop along each axis of its region, for those in the masks
-        account: what became of the masks
         checksum: of the voxels of the volume and the masks, and of their positions
     """
 

@@ -36,7 +36,6 @@ class Case:
     """One volume and its masks.
 
     Attributes:
-        where: description of the case, for error messages
         image: NIfTI file, or folder of a DICOM series
         mask: file, or folder of files; the folder of `image` if it holds both
         site: name of the site, "" if unknown
@@ -61,7 +60,6 @@ class CaseList:
 
     Attributes:
         labels: name -> number in the masks, empty if the data set does not name its labels
-        findings: what was guessed in reading the table
         names_patients: whether a table says which patient each case is of
         complete: whether every structure was looked for in every case, so that none is unknown
         structures: names of the mask files, if the data set has one for each structure
@@ -111,7 +109,6 @@ def list_cases(path: str, table: str | None, site_by: SiteKind = "institute") ->
     Args:
         path: folder of the files, or a table
         table: CSV table whose files are relative to `path`, None for none
-        site_by: what the site of a case of TotalSegmentator is
 
     Raises:
         DataError: E301, E307, E308, E330, E334

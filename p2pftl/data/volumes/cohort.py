@@ -22,7 +22,6 @@ class OriginalMasks:
 
     Attributes:
         regions: number from 1 -> voxels, of each structure that was contoured
-        geometry: where the voxels lie
         grid: the training grid, None if it has the same voxels
     """
 

@@ -49,7 +49,6 @@ class FileKind:
 
     Attributes:
         name: "NIfTI", or the modality of a DICOM file, or "" for any other file
-        series: SeriesInstanceUID of a DICOM file
         references: SeriesInstanceUIDs to which an RTSTRUCT or SEG refers
     """
 

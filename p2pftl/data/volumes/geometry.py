@@ -27,7 +27,6 @@ class Geometry:
     Unlike an affine it is exact for slices that are unevenly spaced.
 
     Attributes:
-        shape: slices, rows, columns
         row_step, column_step: from a voxel to the one in the next row and column, in mm
         corners: centre of the first voxel of each slice in mm, in the order of their positions
         thicknesses: of each slice in mm, at right angles to it: halfway to both its neighbours

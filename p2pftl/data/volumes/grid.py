@@ -28,7 +28,6 @@ class Grid:
     """A rectangular, even grid over a part of a volume. Its axes go up, back and left.
 
     Attributes:
-        shape: voxels along its axes
         affine: rows of the affine [4, 4] from its indices to mm
         limits: start and stop of that part along each axis of the volume
     """
@@ -186,11 +185,7 @@ def _sample_slice(
     order: int = 0,
     mode: str = "nearest",
 ) -> Array:
-    """Return slice `j` of `source` at the pixels of slice `k` of `target`.
-
-    Args:
-        order, mode: as for `scipy.ndimage.affine_transform`
-    """
+    """Return slice `j` of `source` at the pixels of slice `k` of `target`; `mode` is scipy's."""
     from scipy import ndimage
 
     points = np.array([(0, 0, 0), target.row_step, target.column_step]) + target.corners[k]

@@ -48,7 +48,6 @@ def judge_scale(
     """Return what is in doubt about the values of a volume.
 
     Args:
-        scale: that of the volume
         expected: that of the volumes on which the network is trained
         assume_hu: whether a volume on another scale is used, with a note
 

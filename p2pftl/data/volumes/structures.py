@@ -21,10 +21,7 @@ class FoundStructures:
 
     Attributes:
         patterns: structure -> regular expression for the whole of its names
-        shape: of the volume
-        where: description of the case, for error messages
         regions: structure -> its voxels; one that was not contoured is missing
-        account: see `Account`
     """
 
     patterns: Mapping[str, str]

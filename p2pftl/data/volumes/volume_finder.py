@@ -50,9 +50,6 @@ class VolumeFinder(FolderReader):
     def index_files(self, places: Iterable[tuple[Path, str]]) -> None:
         """Identify the files of all cases at once, so that all cores read what the cache lacks.
 
-        Args:
-            places: the arguments that `identify_files` will get
-
         Raises:
             DataError: E301, E307, E308
         """
