@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -86,6 +87,33 @@ def test_any_change_of_a_volume_is_noticed(tmp_path: Path, change: str) -> None:
     with pytest.raises(DataError, match=r"E341 .*changed"):
         source.read(before.samples)
     assert source.list_samples({}, 0).checksum != before.checksum
+
+
+@pytest.mark.parametrize("change", ["size", "no position"])
+def test_a_series_that_stops_being_a_volume_is_noticed(tmp_path: Path, change: str) -> None:
+    series = write_series(tmp_path / "a", HU)
+    write_nifti(tmp_path / "b.nii", HU + 1)
+    source = make_source(tmp_path, "file,label\na,ill\nb.nii,well")
+    samples, data = source.list_samples({}, 0).samples, dcmread(series[1])
+    if change == "size":
+        data.set_pixel_data(np.tile(data.pixel_array, 2), "MONOCHROME2", 16)
+    else:
+        del data.ImagePositionPatient
+    data.save_as(series[1])
+    with pytest.raises(DataError, match=r"E341 .*changed"):
+        source.read(samples)
+
+
+def test_samples_carry_no_header_and_are_read_without_a_cache(tmp_path: Path) -> None:
+    header = dcmread(write_series(tmp_path / "a", HU)[0])
+    write_nifti(tmp_path / "b.nii", HU + 1)
+    source = make_source(tmp_path, "file,label\na,ill\nb.nii,well")
+    samples = source.list_samples({}, 0).samples
+    sent = pickle.dumps(samples)
+    assert header.PatientID.encode() not in sent
+    assert header.SeriesInstanceUID.encode() not in sent
+    rebuilt = replace(source, cache_folder=None).read(samples)
+    np.testing.assert_array_equal(rebuilt.pixels, source.read(samples).pixels)
 
 
 def test_a_window_needs_a_width(scenario: dict[str, Any], tmp_path: Path) -> None:
