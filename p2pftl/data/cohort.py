@@ -88,7 +88,7 @@ class Catalogue:
         group: what `Sample.patient` stands for: a patient, or for want of patients a block of
             neighbouring images or a single image
         identities: one for each sample; may be empty unless it is the catalogue of one site
-        scale: what the values of volumes in files seem to be, see `volumes.scales`; else ""
+        input_facts: what `predict` must know of the files, for `input` in the card of a model
 
     Raises:
         DataError: E333 if the name of a class or scanner holds control characters
@@ -104,7 +104,7 @@ class Catalogue:
     checksum: str = ""
     group: Group = "patient"
     identities: tuple[Identity, ...] = field(default=(), repr=False, compare=False)
-    scale: str = ""
+    input_facts: Mapping[str, object] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         for name in {*self.classes, *(sample.scanner for sample in self.samples)}:

@@ -425,7 +425,7 @@ def _describe_masks(
 ) -> RecognisedData:
     """Return the source `volumes` with the structures that a sample of the masks has."""
     keys: dict[str, object] = {"manifest": table} if table else {}
-    labels: Mapping[str, int] = {}
+    labels: Mapping[str, object] = {}
     if pairs:
         cases = [Case(str(base), base / p["image"], base / p["mask"], p["image"]) for p in pairs]
     else:

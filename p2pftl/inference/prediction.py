@@ -29,7 +29,8 @@ from p2pftl.data.sources.domains import convert_to_grey
 from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
-from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.cases import is_other_channel
+from p2pftl.data.volumes.cohort import VolumeCohort, list_labels
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, find_box, resample_image, restore_labels
 from p2pftl.data.volumes.mask_writer import write_masks
@@ -42,6 +43,7 @@ from p2pftl.inference.trained_model import TrainedModel
 
 BATCH = 256  # images in memory at once
 
+_OTHER_CHANNEL = Reason(codes.NOT_A_CT_SLICE, "left out: by their names other channels than the CT")
 _FAINT = Reason(
     codes.UNREADABLE_IMAGE,
     "have 16 bits and hardly any contrast in the range of the training images",
@@ -182,7 +184,7 @@ def _restore_picture_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> B
 
 def _read_slices(path: Path, images: Any, notes: list[str]) -> _Batches:
     """Yield file and frame of DICOM slices, and their pixels, a batch at a time."""
-    reader, size = FolderReader("skip"), images["size"]
+    reader, size = FolderReader("skip", images.get("assume_hu", False)), images["size"]
     has_many = path.is_dir() or find_archive(path)
     reader.notes.totals["files"] = 1
     files = reader.list_dicom_files(str(path), None) if has_many else [ListedFile(path, str(path))]
@@ -253,7 +255,7 @@ def _read_volumes(
     Nothing is stored in the cache.
     """
     require_volume_readers()
-    finder = VolumeFinder("skip", scale=images.get("scale", HU))
+    finder = VolumeFinder("skip", images.get("assume_hu", False), scale=images.get("scale", HU))
     kinds = finder.identify_files(path, str(path))
     found = finder.find_volumes(kinds, path, str(path))
     niftis = [file for file, kind in kinds.items() if kind.name == NIFTI]
@@ -262,6 +264,9 @@ def _read_volumes(
     elif others := len(niftis) - sum(volume.nifti is not None for volume in found):
         finder.notes.reasons["files"] += [_MASK] * others
     for volume in found:
+        if volume.nifti and is_other_channel(volume.nifti, images.get("channel")):
+            finder.notes.reasons["files"].append(_OTHER_CHANNEL)
+            continue
         try:
             hu, facts = read_volume(volume)
         except DataError as error:
@@ -278,6 +283,7 @@ def _segment_volumes(model: TrainedModel, path: Path, masks: Path, result: Predi
     """Write the mask of each volume; add a row with its files and each structure's ml."""
     images, names = model.card["input"], model.data.classes
     window, spacing = tuple(images["window"]), tuple(images["spacing"])
+    structures = dict(zip(names, list_labels(images.get("nested", {}), names), strict=True))
     first, reasons = len(result.rows), []
     for volume, hu, geometry in _read_volumes(path, images, result.notes):
         box = find_box(hu, window[0] - window[1] / 2)
@@ -286,9 +292,9 @@ def _segment_volumes(model: TrainedModel, path: Path, masks: Path, result: Predi
         cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)
         (answer,) = model.task.predict(model.network, cohort, model.card)["mask"]
         mask, stem = restore_labels(answer, grid, geometry), masks / f"{len(result.rows) + 1:04d}"
-        files, changes = write_masks(mask, geometry, volume, names, stem)
+        files, changes = write_masks(mask, geometry, volume, structures, stem)
         reasons += changes
-        ml = geometry.measure_ml(mask, len(names)).tolist()
-        sizes = {f"{name} ml": round(ml[k], 2) for k, name in enumerate(names, 1)}
+        ml = geometry.measure_ml(mask, len(names))
+        sizes = {f"{name} ml": round(float(ml[own].sum()), 2) for name, own in structures.items()}
         result.rows.append({"file": str(volume.paths[0]), **files, **sizes})
     result.notes += map(str, count_reasons(reasons, len(result.rows) - first, "masks"))

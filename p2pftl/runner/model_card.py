@@ -101,7 +101,8 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
         "stretch": getattr(source, "stretch", unit == "grey"),
         "deep_range": getattr(source, "deep_range", None),
         **({"dataset_range": found} if (found := getattr(source, "dataset_range", None)) else {}),
-        **({"scale": plan.catalogue.scale} if plan.catalogue.scale else {}),
+        **({"assume_hu": True} if getattr(source, "assume_hu", False) else {}),
+        **plan.catalogue.input_facts,
         **plan.normalisation,
     }
 

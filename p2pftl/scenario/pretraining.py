@@ -10,6 +10,7 @@ from typing import Any
 from p2pftl.cache_folder import get_cache_folder
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.sources.domains import Domains
+from p2pftl.data.sources.medmnist import MedMnist
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec, find_feature_folder
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.transfer import PartialTransfer
@@ -82,7 +83,7 @@ def describe_cache(scenario: Scenario, layout: ParameterLayout) -> str:
     sources = (
         [d.source for d in source.domains.values()] if isinstance(source, Domains) else [source]
     )
-    kept = ["decoded images"] * any(isinstance(one, SiteSource) for one in sources)
+    kept = ["decoded images"] * any(isinstance(one, SiteSource | MedMnist) for one in sources)
     trained = set(scenario.transfer.plan(0, layout).phases[0].trained)
     if trained <= {*layout.names_in_groups(layout.depth - 1)}:
         kept += ["features"] * bool(find_feature_folder(scenario.model, scenario.feature_cache))

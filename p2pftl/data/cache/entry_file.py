@@ -21,7 +21,8 @@ from typing import Any, BinaryIO
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.errors import CheckpointError
+from p2pftl import codes
+from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.state_codec import pack_state, unpack_state
 
 Array = npt.NDArray[Any]
@@ -29,6 +30,7 @@ Array = npt.NDArray[Any]
 ALIGNMENT = 64  # bytes
 MAPPED_FROM = 2**18  # bytes; smaller files are faster to read than to map
 _LENGTH_BYTES = 4
+_SPARE_FILES = 16
 
 
 def pack_entry(head: Mapping[str, Any], arrays: Mapping[str, Array]) -> list[bytes | memoryview]:
@@ -90,16 +92,19 @@ def map_temporary(shape: Sequence[int], dtype: npt.DTypeLike, folder: Path | Non
 
 def _map_file(file: BinaryIO, access: int) -> mmap.mmap:
     """Map a whole file. The mapping outlives the file, even if that is closed and deleted."""
-    _allow_many_open_files()
+    if file.fileno() > _allow_many_open_files() - _SPARE_FILES:  # the lowest free number is given
+        problem, fix = "each volume needs an open file, and too few are allowed", "raise ulimit -Hn"
+        raise UsageError(codes.FILE_NOT_ACCESSIBLE, problem, fix=fix)
     return mmap.mmap(file.fileno(), 0, access=access)
 
 
 @cache
-def _allow_many_open_files() -> None:
-    """Lift the usual limit of 1024 open files: each mapping holds one until Python 3.13."""
+def _allow_many_open_files() -> int:
+    """Lift the limit of open files and return it: each mapping holds one until Python 3.13."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 def _read_head(file: BinaryIO) -> dict[str, Any]:

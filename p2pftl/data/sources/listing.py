@@ -113,7 +113,7 @@ def build_catalogue(
     unit: Literal["HU", "grey"],
     notes: tuple[str, ...],
     group: Group = "patient",
-    scale: str = "",
+    **input_facts: object,
 ) -> Catalogue:
     """Return the catalogue of items that have their labels and pseudonyms, in their order."""
     samples = tuple(
@@ -139,7 +139,7 @@ def build_catalogue(
         checksum=hash_samples(samples, [item.content for item in items]),
         group=group,
         identities=tuple(make_identity(item.names, item.fingerprints) for item in items),
-        scale=scale,
+        input_facts=input_facts,
     )
 
 

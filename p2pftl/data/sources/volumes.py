@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import ClassVar, cast
@@ -28,12 +28,13 @@ from p2pftl.data.sources.volume_source import (
 from p2pftl.data.volumes.accounts import explain_accounts, format_counts
 from p2pftl.data.volumes.case_reader import CaseDecoder, CaseFacts, find_case_files
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
-from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
 from p2pftl.errors import DataError, suggest_name
 
 MAX_STRUCTURES = 255
+NESTED_SHARE = 0.9  # of a structure that lies inside another; contours stick out a little
 
 
 @dataclass(frozen=True)
@@ -49,17 +50,17 @@ class _ListedCase:
     @property
     def present(self) -> frozenset[str]:
         """The structures of which its masks have some voxel."""
-        boxes = self.facts.boxes
-        return frozenset(name for name in boxes if any(a < b for a, b in boxes[name]))
+        return frozenset(name for name, size in self.facts.sizes.items() if size)
 
 
 @dataclass(frozen=True)
 class _CaseSample(VolumeSample):
-    """A sample with the structures of its case. All share one decoder, which names them."""
+    """A sample with the structures of its case. All share one decoder and one nesting."""
 
     contoured: tuple[str, ...] = field(kw_only=True, repr=False, compare=False)
     present: frozenset[str] = field(kw_only=True, repr=False, compare=False)
     decoder: CaseDecoder = field(kw_only=True, repr=False, compare=False)
+    nested: Nesting = field(kw_only=True, repr=False, compare=False)
 
 
 @dataclass(frozen=True)
@@ -115,8 +116,17 @@ class Volumes(VolumeSource):
         finder.notes.findings += explain_accounts([own.facts.account for own in cases])
         finder.notes.findings += _explain_missing_structures(cases, tuple(patterns))
         are_named, volumes = listing.names_patients, [own.files for own in cases]
-        items = [self._make_item(own, decoder, are_named) for own in cases]
-        return build_volume_catalogue(items, volumes, tuple(patterns), finder, are_named)
+        nested = _find_nesting(cases, tuple(patterns))
+        finder.notes.findings += (
+            Finding(codes.MASK_CHANGED, f"answers for {outer} include {', '.join(inner)}")
+            for outer, inner in nested.items()
+        )
+        make_sample = partial(_CaseSample, decoder=decoder, nested=nested)
+        items = [self._make_item(own, make_sample, are_named) for own in cases]
+        catalogue = build_volume_catalogue(items, volumes, tuple(patterns), finder, are_named)
+        facts = {"nested": nested or None, "channel": listing.channel}
+        known = {key: value for key, value in facts.items() if value is not None}
+        return replace(catalogue, input_facts={**catalogue.input_facts, **known})
 
     def read(  # type: ignore[override]
         self, samples: Sequence[Sample]
@@ -140,7 +150,9 @@ class Volumes(VolumeSource):
             originals.append(decoder.get_original(decoded, own.contoured))
         names = tuple(decoder.patterns)
         contoured = np.array([np.isin(names, own.contoured) for own in cases])
-        return VolumeCohort(volumes, masks, contoured, self.spacing, self.window, names, originals)
+        return VolumeCohort(
+            volumes, masks, contoured, self.spacing, self.window, names, originals, cases[0].nested
+        )
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
         """Return the positions of the structures that have voxels in some mask."""
@@ -149,9 +161,11 @@ class Volumes(VolumeSource):
             k for own in cases for k, name in enumerate(own.decoder.patterns) if name in own.present
         }
 
-    def _make_item(self, own: _ListedCase, decoder: CaseDecoder, is_named: bool) -> ListedItem:
+    def _make_item(
+        self, own: _ListedCase, make_sample: Callable[..., Sample], is_named: bool
+    ) -> ListedItem:
         case, checksum = own.case, own.facts.checksum
-        make_sample = partial(_CaseSample, files=own.files, checksum=checksum, decoder=decoder)
+        make_sample = partial(make_sample, files=own.files, checksum=checksum)
         return ListedItem(
             case.image,
             own.index,
@@ -240,6 +254,23 @@ def _find_complete(
         return set()
     found = {name for facts in decoded if isinstance(facts, CaseFacts) for name in facts.boxes}
     return found | _match_labels(patterns, listing.labels)
+
+
+def _find_nesting(cases: Sequence[_ListedCase], names: Sequence[str]) -> dict[str, list[str]]:
+    """Return the structures that lie inside each other one, over the cases that have both.
+
+    It is decided for the whole data set, so that `predict` can do the same without masks.
+    """
+    common: Counter[tuple[int, int]] = Counter()
+    for own in cases:
+        common.update({(outer, inner): count for outer, inner, count in own.facts.overlaps})
+    nested: dict[str, list[str]] = {}
+    for (j, k), count in sorted(common.items()):
+        outer, inner = names[j - 1], names[k - 1]
+        size = sum(own.facts.sizes.get(inner, 0) for own in cases if outer in own.contoured)
+        if count >= NESTED_SHARE * size:
+            nested.setdefault(outer, []).append(inner)
+    return nested
 
 
 def _match_labels(patterns: Mapping[str, str], labels: Collection[str]) -> set[str]:

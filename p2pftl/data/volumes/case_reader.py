@@ -17,7 +17,7 @@ from p2pftl.data.cohort import Window
 from p2pftl.data.volumes.accounts import Account, Fate
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case
 from p2pftl.data.volumes.cohort import OriginalMasks
-from p2pftl.data.volumes.dicom_masks import read_contours, read_segments
+from p2pftl.data.volumes.dicom_masks import check_references, read_contours, read_segments
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import (
     Grid,
@@ -31,6 +31,7 @@ from p2pftl.data.volumes.grid import (
 from p2pftl.data.volumes.nifti import get_stem, read_nifti_mask
 from p2pftl.data.volumes.regions import (
     Region,
+    count_overlaps,
     intersect_boxes,
     join_regions,
     paint_label_map,
@@ -87,12 +88,16 @@ class CaseFacts:
     Attributes:
         grid: the training grid
         boxes: structure -> start and stop along each axis of its region, for those in the masks
+        sizes: structure -> number of its voxels
+        overlaps: numbers from 1 of two structures, and their common voxels; see `count_overlaps`
         checksum: of the voxels of the volume and the masks, and of their positions
     """
 
     volume: VolumeFacts
     grid: Grid
     boxes: Mapping[str, tuple[tuple[int, int], ...]]
+    sizes: Mapping[str, int]
+    overlaps: tuple[tuple[int, int, int], ...]
     account: Account
     checksum: bytes
 
@@ -106,13 +111,13 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
 
     Attributes:
         patterns: structure -> regular expression for its names, in the order of their numbers
-        labels: name -> value in the NIfTI masks; empty if the values have no names
+        labels: name -> its values in the NIfTI masks; empty if the values have no names
         spacing: of the training grid in mm
         window: (centre, width) in HU; borders that it shows black are cut off
     """
 
     patterns: Mapping[str, str]
-    labels: Mapping[str, int]
+    labels: Mapping[str, tuple[int, ...]]
     spacing: tuple[float, float, float]
     window: Window
     types: ClassVar[tuple[type, ...]] = (CaseFacts, VolumeFacts, Geometry, Grid)
@@ -135,7 +140,11 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         arrays["image"] = resample_image(hu, geometry, grid)
         arrays["labels"] = _resample_structures(found, geometry, grid)
         account = {fate: dict(counts) for fate, counts in found.account.items()}
-        return Decoded(CaseFacts(volume, grid, boxes, account, checksum.digest()), arrays)
+        sizes = {name: region.size for name, region in found.regions.items()}
+        has_overlaps = Fate.COVERED.name in account
+        overlaps = tuple(count_overlaps(found.number_regions()) if has_overlaps else ())
+        facts = CaseFacts(volume, grid, boxes, sizes, overlaps, account, checksum.digest())
+        return Decoded(facts, arrays)
 
     def get_original(
         self, decoded: Decoded[CaseFacts], contoured: Collection[str]
@@ -159,7 +168,8 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
                 self._read_nifti(path, geometry, found, has_numbers)
             elif item.slices:
                 read = read_segments if kind == "SEG" else read_contours
-                read(path, item.read_first_header().series, geometry, found)
+                check_references(path, item.paths[0], item.where)
+                read(path, geometry, found)
             else:
                 raise DataError(
                     codes.MASK_MISMATCH,
@@ -186,15 +196,14 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         if not by_file and not has_numbers:
             found.count(Fate.UNMATCHED, [""])
             return
-        stored, affine, values = read_nifti_mask(path, found.where)
+        stored, affine, values, is_placed = read_nifti_mask(path, found.where)
         voxels = reorient(stored, affine, geometry.affine, geometry.shape)
-        if voxels is None:
-            raise DataError(
-                codes.MASK_MISMATCH,
-                "the mask does not have the voxels of its volume",
-                where=found.where,
-                fix="export the mask on the voxels of the volume",
-            )
+        # Turning a mask by a header that is in doubt could mirror it.
+        if voxels is None or not (is_placed or voxels.strides == stored.strides):
+            problem = "the mask does not have the voxels of its volume"
+            problem += "" if is_placed else ", or its orientation is missing or ambiguous"
+            fix = "export the mask on the voxels of the volume, with its header"
+            raise DataError(codes.MASK_MISMATCH, problem, where=found.where, fix=fix)
         parts: dict[str, list[Region]] = {name: [] for name in by_file}
         for value, region in split_label_map(voxels, values).items():
             structures = by_file * (value > 0) if by_file else self._match_value(value, found)
@@ -212,7 +221,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         Raises:
             DataError: E333 if the values have names, and this one has none
         """
-        names = [name for name, number in self.labels.items() if number == value]
+        names = [name for name, values in self.labels.items() if value in values]
         if self.labels and not names:
             raise DataError(
                 codes.INVALID_LABEL,
@@ -235,8 +244,7 @@ def _resample_structures(found: FoundStructures, geometry: Geometry, grid: Grid)
     A voxel is kept if it has its label again when that map is brought back, as an answer is.
     """
     numbers = {name: number for number, name in enumerate(found.patterns, 1)}
-    regions = {numbers[name]: region for name, region in found.regions.items()}
-    labels = paint_label_map(regions, geometry.shape)
+    labels = paint_label_map(found.number_regions(), geometry.shape)
     resampled = resample_labels(labels, geometry, grid)
     restored = restore_labels(resampled, grid, geometry)
     for name, region in found.regions.items():

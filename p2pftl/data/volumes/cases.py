@@ -16,7 +16,7 @@ from p2pftl.data.files import list_files, natural_sort_key
 from p2pftl.data.findings import Finding
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
 from p2pftl.data.tables import Table, read_table
-from p2pftl.data.volumes.nifti import get_stem
+from p2pftl.data.volumes.nifti import get_stem, is_nifti
 from p2pftl.errors import DataError, suggest_name
 
 SiteKind = Literal["institute", "scanner"]
@@ -28,6 +28,7 @@ UNKNOWN_SITE = "unknown"
 MIN_SITE_CASES = 4  # two to train on, one to validate on, and one to test on
 _SITE_COLUMNS = {"institute": ("institute",), "scanner": ("manufacturer", "scanner_model")}
 _CT_NAME = re.compile(r"(?i)(?<![a-z])(cb|ce|nc)?ct(a|res)?(?![a-z])")  # not SPECT or nonCT
+_STRAY = re.compile(r"(?i)thumbs\.db|desktop\.ini|.*\.(csv|json|md|txt)")
 _CHANNEL = re.compile(r"_(\d{4})(?=\.nii(\.gz)?$)")
 
 
@@ -59,18 +60,20 @@ class CaseList:
     """The cases of a data set.
 
     Attributes:
-        labels: name -> number in the masks, empty if the data set does not name its labels
+        labels: name -> its values in the masks, empty if the data set does not name its labels
         names_patients: whether a table says which patient each case is of
         complete: whether every structure was looked for in every case, so that none is unknown
         structures: names of the mask files, if the data set has one for each structure
+        channel: number of the CT, if the data set has several channels
     """
 
     cases: tuple[Case, ...]
-    labels: Mapping[str, int] = field(default_factory=dict)
+    labels: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     findings: tuple[Finding, ...] = ()
     names_patients: bool = False
     complete: bool = False
     structures: tuple[str, ...] = ()
+    channel: int | None = None
 
     def find_small_sites(self) -> list[str]:
         """Return the sites that may have too few training cases for a twin of their own."""
@@ -187,17 +190,30 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
     for images, masks, split in (("imagesTr", "labelsTr", ""), ("imagesTs", "labelsTs", "test")):
         if split and not (root / masks).is_dir():
             continue
-        # a case that has only other channels stays, so that it is refused and not overlooked
-        ending = f"_{channel or 0:04d}"
-        files = {f.with_name(_CHANNEL.sub(ending, f.name)): 0 for f in list_files(root / images)}
-        for number, file in enumerate(files, 1):
+        found = [file for file in list_files(root / images) if not _STRAY.fullmatch(file.name)]
+        named = {file.name for file in (root / masks).glob("*") if is_nifti(file)}
+        files = {}
+        for file in found:  # in the Decathlon's layout `amos_0001` is a case, and no channel
+            name = file.name if file.name in named else _CHANNEL.sub("", file.name)
+            # a case that has only other channels stays, so that it is refused and not overlooked
+            own = _CHANNEL.sub(f"_{channel or 0:04d}", file.name)
+            files[name] = file if name == file.name else file.with_name(own)
+        for number, (name, file) in enumerate(files.items(), 1):
             where = f"{path}/{images}: CT of case {number} of {len(files)} (sorted by name)"
-            name = _CHANNEL.sub("", file.name)
             part = channel if name == file.name else None
             cases.append(Case(where, file, root / masks / name, name, split=split, channel=part))
+        if lost := sum(not name.startswith(".") for name in named - files.keys()):
+            problem = f"in {masks} are left out: they have no image"
+            findings += (Finding(codes.INVALID_VOLUME, problem, lost, len(named), "label maps"),)
     if not cases:
         raise DataError(codes.DATA_NOT_FOUND, "imagesTr holds no images", where=path)
-    return CaseList(tuple(cases), labels, findings, complete=True)
+    return CaseList(tuple(cases), labels, findings, complete=True, channel=channel)
+
+
+def is_other_channel(file: Path, channel: int | None) -> bool:
+    """Return whether nnU-Net's name of a file says that it is not the CT, which has this number."""
+    found = _CHANNEL.search(file.name)
+    return channel is not None and found is not None and int(found[1]) != channel
 
 
 def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[Finding, ...]]:
@@ -223,22 +239,25 @@ def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[Findin
     return found[0], (Finding(codes.NOT_A_CT_SLICE, problem),)
 
 
-def _parse_nnunet_labels(content: Any, where: str) -> dict[str, int]:
-    """Return name -> number of the labels but background; nnU-Net 1 has them the other way round.
+def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]:
+    """Return name -> values of the labels and regions but background.
 
     Raises:
-        DataError: E334 if the file is damaged, or has regions or an ignore label
+        DataError: E334 if the file is damaged, or has an ignore label
     """
-    fault = "is not nnU-Net's list of labels"
+    problem, fix = "is not nnU-Net's list of labels", 'write "labels": {"liver": 1}'
     with suppress(ValueError, KeyError, TypeError, AttributeError):
-        labels = content["labels"]
-        if all(isinstance(name, str) for name in labels.values()):
-            labels = {name: int(number) for number, name in labels.items()}
-        has_numbers = all(type(n) is int and 0 <= n <= 255 for n in labels.values())
-        if has_numbers and "ignore" not in labels:
-            return {name: number for name, number in labels.items() if number}
-        fault = "has regions or an ignore label, which cannot be read"
-    raise DataError(codes.INVALID_MANIFEST, fault, where=where, fix="give one number per structure")
+        pairs = content["labels"].items()
+        if all(key.isdecimal() and isinstance(name, str) for key, name in pairs):  # nnU-Net 1
+            pairs = [(name, key) for key, name in pairs]
+        labels: dict[str, tuple[int, ...]] = {}
+        for name, given in pairs:
+            values = [int(str(value)) for value in (given if isinstance(given, list) else [given])]
+            labels[name] = (*labels.get(name, ()), *filter(None, values))
+        if "ignore" not in labels:
+            return {name: values for name, values in labels.items() if values}
+        problem, fix = "has an ignore label, which cannot be read", "use fully labelled cases only"
+    raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
 
 
 def is_totalsegmentator(root: Path) -> bool:
@@ -280,11 +299,15 @@ def _list_totalsegmentator_cases(root: Path, site_by: SiteKind) -> CaseList:
         problem = f"no image_id names a folder with {IMAGE_FILE}"
         fix = "unpack the CT data set of TotalSegmentator beside this table"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=table.name, fix=fix)
+    notes = [*table.findings, *_explain_gaps(table, cases, len(folders))]
+    if site_by == "institute" and {*_SITE_COLUMNS["scanner"]} <= {*table.columns}:
+        problem = "sites are institutes, also for split: scanner; see data.site_by"
+        notes.append(Finding(codes.SCANNER_MISMATCH, problem))
     masks_by_case = [_list_masks(case) for case in cases.values()]
     structures = set[str]().union(*masks_by_case)
     return CaseList(
         tuple(cases.values()),
-        findings=(*table.findings, *_explain_gaps(table, cases, len(folders))),
+        findings=tuple(notes),
         # An absent structure has a mask without voxels; a missing file says nothing.
         complete=all(own == structures for own in masks_by_case),
         structures=tuple(sorted(structures)),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 import numpy.typing as npt
@@ -14,6 +14,14 @@ from p2pftl.data.volumes.regions import Region, paint_label_map, split_label_map
 
 Volume = npt.NDArray[np.int16]
 StructureMask = npt.NDArray[np.uint8]
+Nesting = Mapping[str, Sequence[str]]
+"""Structure -> the structures that lie inside it; an answer of those counts for it too."""
+
+
+def list_labels(nested: Nesting, structures: Sequence[str]) -> list[list[int]]:
+    """Return for each structure the labels of an answer that it consists of, its own first."""
+    numbers = {name: number for number, name in enumerate(structures, 1)}
+    return [[numbers[own] for own in (name, *nested.get(name, ()))] for name in structures]
 
 
 @dataclass(frozen=True)
@@ -62,6 +70,7 @@ class VolumeCohort:
     window: tuple[float, float]
     structures: tuple[str, ...]
     originals: Sequence[OriginalMasks] = ()
+    nested: Nesting = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.volumes)

@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from p2pftl.data.volumes.accounts import Fate
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.nifti import SIDE_CAP, require_volume_readers
-from p2pftl.data.volumes.regions import Mask, Region, join_boxes, measure_box
+from p2pftl.data.volumes.regions import Mask, Region, intersect_boxes, join_boxes, measure_box
 from p2pftl.data.volumes.structures import FoundStructures
 from p2pftl.errors import DataError
 
@@ -54,15 +55,14 @@ def list_structure_names(path: Path) -> list[str]:
     return []
 
 
-def read_contours(path: Path, series: str, geometry: Geometry, found: FoundStructures) -> None:
+def read_contours(path: Path, geometry: Geometry, found: FoundStructures) -> None:
     """Add the regions of an RTSTRUCT file to `found`. One without a closed contour is unknown.
 
     Raises:
-        DataError: E342 if it does not fit the volume, whose UID is `series`; E343 if damaged
+        DataError: E342 if it does not fit the volume, E343 if damaged
     """
     with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         dataset = dcmread(file, force=True)
-        _check_references(path, series, found.where)
         names = {int(roi.ROINumber): str(roi.ROIName) for roi in dataset.StructureSetROISequence}
         for roi in dataset.ROIContourSequence:
             structures = found.match(names[int(roi.ReferencedROINumber)])
@@ -76,18 +76,17 @@ def read_contours(path: Path, series: str, geometry: Geometry, found: FoundStruc
     )
 
 
-def read_segments(path: Path, series: str, geometry: Geometry, found: FoundStructures) -> None:
+def read_segments(path: Path, geometry: Geometry, found: FoundStructures) -> None:
     """Add the segments of a DICOM SEG file to `found`. Fractions count from one half.
 
     Raises:
-        DataError: E342 if it does not fit the volume, whose UID is `series`; E343 if damaged
+        DataError: E342 if it does not fit the volume, E343 if damaged
     """
     require_volume_readers()
     import highdicom
 
     with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         dataset = highdicom.seg.segread(file)
-        _check_references(path, series, found.where)
         structures = {
             int(number): found.match(str(dataset.get_segment_description(number).segment_label))
             for number in dataset.segment_numbers
@@ -109,16 +108,20 @@ def read_segments(path: Path, series: str, geometry: Geometry, found: FoundStruc
     )
 
 
-def _check_references(path: Path, series: str, where: str) -> None:
-    """Raise E342 if an RTSTRUCT or SEG names series, but not this one."""
-    references = identify_dicom_file(path).references
-    if references and series not in references:
-        raise DataError(
-            codes.MASK_MISMATCH,
-            "the mask refers to another series than the one beside it",
-            where=where,
-            fix="put each mask to its own series",
-        )
+def check_references(path: Path, image: Path, where: str) -> None:
+    """Raise E342 if an RTSTRUCT or SEG names other series, or else frames, than a slice has."""
+    own = read_elements(image, where, "SeriesInstanceUID", "FrameOfReferenceUID")
+    named, uid = identify_dicom_file(path).references, own.text("SeriesInstanceUID")
+    if not named:
+        mask = read_elements(path, where, "FrameOfReferenceUID", "StructureSetROISequence")
+        regions = mask.items("StructureSetROISequence")
+        frames = {region.text("ReferencedFrameOfReferenceUID") for region in regions}
+        named = frozenset({*frames, mask.text("FrameOfReferenceUID")} - {""})
+        uid = own.text("FrameOfReferenceUID")
+    if named and uid and uid not in named:
+        problem = "the mask refers to another series than the one beside it"
+        fix = "put each mask to its own series"
+        raise DataError(codes.MASK_MISMATCH, problem, where=where, fix=fix)
 
 
 def _find_indices(points: Array, geometry: Geometry) -> Points:
@@ -178,10 +181,9 @@ def _fill_planes(
     A contour around no voxel's centre gets the nearest voxel, or a small nodule would leave the
     score.
     """
-    parts, slices = [], set()
+    parts = []
     for position, contours in planes.items():
         k = _find_slice(position, found.shape[0], found.where)
-        slices.add(k)
         areas = [(_fill_contour(points, k), is_xor) for points, is_xor in contours]
         parts.append(_combine_areas(areas, structures, found))
         for (points, _), (area, _) in zip(contours, areas, strict=True):
@@ -189,8 +191,12 @@ def _fill_planes(
                 found.count(Fate.TINY, structures)
                 centre = np.rint(points[:, 1:].mean(0))
                 parts.append(Region.from_mask(np.ones((1, 1, 1), np.bool_), (k, *centre)))
-    steps = np.diff(sorted(slices))
-    found.count(Fate.SPARSE, structures, len(steps) > 1 and steps.min() > 1)
+    boxes = sorted((part.box for part in parts if part.size), key=lambda box: box[0].start)
+    skips = (  # between areas that lie above each other, and so are hardly two lesions
+        below[0].stop < above[0].start and all(measure_box(intersect_boxes(below[1:], above[1:])))
+        for below, above in pairwise(boxes)
+    )
+    found.count(Fate.SPARSE, structures, any(skips))
     return parts
 
 

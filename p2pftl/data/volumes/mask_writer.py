@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,8 @@ from p2pftl.data.volumes.grid import choose_grid, resample_labels
 from p2pftl.data.volumes.nifti import RAS_TO_LPS
 from p2pftl.data.volumes.volume_reader import VolumeFiles
 
+Structures = Mapping[str, Sequence[int]]
+
 # DICOM wants these in every object, if need be empty; de-identification often removes them
 _REQUIRED = (
     "PatientID",
@@ -41,6 +43,10 @@ _PLACEMENT = (
     *("pixdim", "xyzt_units", "qform_code", "sform_code", "srow_x", "srow_y", "srow_z"),
     *("quatern_b", "quatern_c", "quatern_d", "qoffset_x", "qoffset_y", "qoffset_z"),
 )
+_NESTED = Reason(
+    codes.MASK_CHANGED,
+    "have in NIfTI the label of the innermost structure; ml and SEG count it for the outer too",
+)
 _NO_SEG = Reason(
     codes.MISSING_MASK, "are only NIfTI, no DICOM SEG: the series lacks UIDs or other elements"
 )
@@ -52,12 +58,13 @@ _RESAMPLED = Reason(
 
 
 def write_masks(
-    mask: Array, geometry: Geometry, volume: VolumeFiles, names: Sequence[str], stem: Path
+    mask: Array, geometry: Geometry, volume: VolumeFiles, structures: Structures, stem: Path
 ) -> tuple[dict[str, str], list[Reason]]:
     """Write a mask as NIfTI, and for a series also as DICOM SEG. Only the owner can read them.
 
     Args:
         mask: uint8 on the voxels of `read_volume(volume)`: 0, or the number of a structure from 1
+        structures: name -> its labels in the mask, see `list_labels`
         stem: path of the files without a suffix
 
     Returns:
@@ -67,10 +74,11 @@ def write_masks(
     if volume.nifti:
         image = _place_like_file(mask, volume.nifti)
     else:
-        segmentation = _encode_segmentation(mask, volume, names)
+        segmentation = _encode_segmentation(mask, volume, structures)
         is_regular = geometry.is_even and not geometry.is_tilted
         image = _place_in_patient(mask, geometry, is_regular)
         reasons = [_NO_SEG] * (not segmentation) + [_RESAMPLED] * (not is_regular)
+    reasons += [_NESTED] * _has_nesting(structures)
     contents = {"mask": (".nii.gz", gzip.compress(image.to_bytes(), 1, mtime=0))}
     if segmentation:
         contents["dicom_seg"] = ".dcm", segmentation
@@ -78,6 +86,10 @@ def write_masks(
     for suffix, content in contents.values():
         write_atomically(stem.with_suffix(suffix), content, mode=0o600)
     return {key: str(stem.with_suffix(suffix)) for key, (suffix, _) in contents.items()}, reasons
+
+
+def _has_nesting(structures: Structures) -> bool:
+    return any(len(labels) > 1 for labels in structures.values())
 
 
 def _place_like_file(mask: Array, volume: Path) -> Any:
@@ -107,7 +119,7 @@ def _place_in_patient(mask: Array, geometry: Geometry, is_regular: bool) -> Any:
     return image
 
 
-def _encode_segmentation(mask: Array, volume: VolumeFiles, names: Sequence[str]) -> bytes:
+def _encode_segmentation(mask: Array, volume: VolumeFiles, structures: Structures) -> bytes:
     import highdicom
     from pydicom.sr.codedict import codes as concepts
 
@@ -120,11 +132,13 @@ def _encode_segmentation(mask: Array, volume: VolumeFiles, names: Sequence[str])
     tissue = concepts.SCT.Tissue
     segments = [
         highdicom.seg.SegmentDescription(number, name[:64], tissue, tissue, "AUTOMATIC", algorithm)
-        for number, name in enumerate(names, 1)
+        for number, name in enumerate(structures, 1)
     ]
     # frames in the order and the orientation of the files
     order = np.argsort([frame for _, frame in volume.slices], kind="stable")
     frames = np.stack([first.turn.restore_image(mask[k]) for k in order])
+    if _has_nesting(structures):  # segments may overlap
+        frames = np.stack([np.isin(frames, labels) for labels in structures.values()], -1)
     with silence_pydicom(), suppress(*DAMAGES):
         content = io.BytesIO()
         highdicom.seg.Segmentation(

@@ -27,6 +27,8 @@ _SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
 _UNITS = {1: ("metres", 1000.0), 3: ("micrometres", 0.001)}  # by xyzt_units; all else is mm
 _FORM_TOLERANCE = 0.5  # voxels
 _LABEL_TOLERANCE = 0.05
+_FINEST_MM = 0.35  # few CTs have smaller pixels, and few have larger ones in cm
+_TINY = Reason(codes.INVALID_VOLUME, "have tiny voxels and no unit of length: are they mm?")
 _NO_ORIENTATION = Reason(
     codes.INVALID_VOLUME,
     "have no orientation (neither qform nor sform): left, front and head are a guess",
@@ -121,6 +123,8 @@ def _read_affine(header: Any) -> tuple[Affine, list[Reason]]:
     unit, mm = _UNITS.get(int(header["xyzt_units"]) % 8, ("", 1.0))
     if unit:
         reasons.append(Reason(codes.IMAGE_CONVERTED, f"converted to mm: their unit is {unit}"))
+    elif not int(header["xyzt_units"]) % 8 and min(header.get_zooms()[:3]) < _FINEST_MM:
+        reasons.append(_TINY)
     return RAS_TO_LPS @ np.diag([mm, mm, mm, 1]) @ affine, reasons
 
 
@@ -133,15 +137,15 @@ def _forms_agree(header: Any) -> bool:
     return False
 
 
-def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine, list[int]]:
-    """Read a label map as whole numbers, its affine, and its values but 0; see `read_nifti`.
+def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine, list[int], bool]:
+    """Read a label map as whole numbers, its affine, its values but 0, and if the affine is sure.
 
     Values that are nearly whole are rounded: nibabel scales floats under an integer header.
 
     Raises:
         DataError: also E330 if it has fractions, or more values than a label map
     """
-    voxels, affine, _ = read_nifti(path, where)
+    voxels, affine, reasons = read_nifti(path, where)
     found = np.unique(np.concatenate([np.unique(image[image != 0]) for image in voxels]))
     problem, fix = "", "keep only masks beside the volume, or name the mask in a table"
     if not (np.abs(found) < 2**31).all() or len(values := np.unique(np.rint(found))) > LABELS_CAP:
@@ -153,4 +157,5 @@ def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine, list[int]]:
         raise DataError(codes.UNREADABLE_IMAGE, f"is no mask: {problem}", where=where, fix=fix)
     dtype = np.uint8 if ((values >= 0) & (values <= 255)).all() else np.int32
     whole = np.rint(voxels) if voxels.dtype.kind == "f" else voxels
-    return whole.astype(dtype, copy=False), affine, [int(value) for value in values if value]
+    is_placed = not {_NO_ORIENTATION, _TWO_ORIENTATIONS} & {*reasons}
+    return whole.astype(dtype, copy=False), affine, [int(v) for v in values if v], is_placed

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import combinations
 
 import numpy as np
 import numpy.typing as npt
@@ -115,9 +116,22 @@ def paint_label_map(regions: Mapping[int, Region], shape: Shape) -> Array:
     organ; of two equal ones that with the higher number.
     """
     labels = allocate(shape, np.uint8)
-    for number in sorted(regions, key=lambda number: (-regions[number].size, number)):
+    for number in _order_by_size(regions):
         labels[regions[number].box][regions[number].unpack()] = number
     return labels
+
+
+def count_overlaps(regions: Mapping[int, Region]) -> Iterator[tuple[int, int, int]]:
+    """Yield the pairs of regions that share voxels: the larger, the smaller, and how many."""
+    for outer, inner in combinations(_order_by_size(regions), 2):
+        box = intersect_boxes(regions[outer].box, regions[inner].box)
+        if all(measure_box(box)):
+            count = np.count_nonzero(regions[outer].unpack(box) & regions[inner].unpack(box))
+            yield from [(outer, inner, int(count))] * bool(count)
+
+
+def _order_by_size(regions: Mapping[int, Region]) -> list[int]:
+    return sorted(regions, key=lambda number: (-regions[number].size, number))
 
 
 def intersect_boxes(first: Box, second: Box) -> Box:

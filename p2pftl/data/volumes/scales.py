@@ -12,33 +12,36 @@ from p2pftl.data.findings import Reason
 from p2pftl.data.volumes.geometry import Array
 from p2pftl.errors import DataError
 
-HU, SHIFTED, OTHER = SCALES = ("HU", "HU + 1024", "other")
+HU, NO_AIR, SHIFTED, OTHER = SCALES = ("HU", "HU without air", "HU + 1024", "other")
 _DESCRIPTIONS = {
     HU: "HU",
+    NO_AIR: "no air (cropped, clipped to a window, or rescaled?)",
     SHIFTED: "HU + 1024",
-    OTHER: "values without the HU of air or fat (0..255, MR, PET or a mask?)",
+    OTHER: "values without the HU of fat or soft tissue (0..255, MR, PET or a mask?)",
 }
 _AIR_TO_FAT = (-1100, -30)  # HU; not lower, as padding can be far below air on any scale
+_AIR_OR_LUNG, _SOFT_TISSUE = (-1100, -500), (-150, 150)  # HU
 _SHIFTED_TISSUE = (850, 1200)  # fat to muscle in HU + 1024
 _HIGHEST_BLACK = 200  # HU; a window that hides all soft tissue is meant for HU + 1024
 
 
 def find_scale(voxels: Array) -> str:
     """Return the one of SCALES on which the values of a volume seem to be."""
-    air_or_fat = tissue = dense = 0
-    for image in voxels:  # so that a large array need not be in memory
-        air_or_fat += _count_between(image, *_AIR_TO_FAT)
-        tissue += _count_between(image, *_SHIFTED_TISSUE)
-        dense += _count_between(image, 500, np.inf)
+    ranges = _AIR_TO_FAT, _SHIFTED_TISSUE, (500, np.inf), _AIR_OR_LUNG, _SOFT_TISSUE
+    # slice by slice, so that a large array need not be in memory
+    counts = [[_count_between(image, *limits) for limits in ranges] for image in voxels]
+    air_or_fat, tissue, dense, air, soft = np.sum(counts, 0)
     # most of a body is soft tissue; in HU only little of its bone has these values
     if tissue > max(0.5 * dense, air_or_fat):
         return SHIFTED
-    return HU if air_or_fat > 0.001 * voxels.size else OTHER
+    if air_or_fat <= 0.001 * voxels.size or soft <= 0.01 * voxels.size:
+        return OTHER
+    return HU if air > 0.001 * voxels.size else NO_AIR
 
 
 def expect_scale(scales: Collection[str], window: Window) -> str:
     """Return the scale for which a window is meant, given those of all volumes of a data set."""
-    order = (SHIFTED, HU, OTHER) if _is_shifted(window) else SCALES
+    order = (SHIFTED, HU, NO_AIR, OTHER) if _is_shifted(window) else SCALES
     return next((scale for scale in order if scale in scales), HU)
 
 
@@ -56,14 +59,16 @@ def judge_scale(
             they can be HU of a part of the body that has neither air nor fat.
     """
     found = _DESCRIPTIONS[scale]
-    if {scale, expected} == {HU, SHIFTED} and not assume_hu:
+    if {scale, expected} in ({HU, SHIFTED}, {NO_AIR, SHIFTED}) and not assume_hu:
         raise DataError(
             codes.NOT_HOUNSFIELD,
             f"seems to hold {found}, but the training volumes {_DESCRIPTIONS[expected]}",
             where=where,
             fix="export all in HU; if they are, set assume_hu: true; else broken: skip",
         )
-    if scale == expected and (scale == HU or (scale == SHIFTED and _is_shifted(window))):
+    if (scale, expected) in ((HU, HU), (HU, NO_AIR), (NO_AIR, NO_AIR)):
+        return []
+    if scale == expected == SHIFTED and _is_shifted(window):
         return []
     if scale != expected:
         return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}, unlike the training ones")]

@@ -34,6 +34,11 @@ class FoundStructures:
         """Return the structures that a name in the masks belongs to."""
         return [own for own, pattern in self.patterns.items() if re.fullmatch(pattern, name)]
 
+    def number_regions(self) -> dict[int, Region]:
+        """Return the regions by the numbers of their structures, from 1."""
+        numbers = {name: number for number, name in enumerate(self.patterns, 1)}
+        return {numbers[name]: region for name, region in self.regions.items()}
+
     def count(self, fate: Fate, structures: Iterable[str], number: SupportsInt = 1) -> None:
         """Add `number` to the account of each structure."""
         for name in structures if number else ():

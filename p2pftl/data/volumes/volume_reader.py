@@ -17,7 +17,7 @@ from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.volumes.dicom_series import read_series
-from p2pftl.data.volumes.geometry import Array, Geometry
+from p2pftl.data.volumes.geometry import Affine, Array, Geometry
 from p2pftl.data.volumes.grid import allocate
 from p2pftl.data.volumes.nifti import read_nifti
 from p2pftl.data.volumes.scales import find_scale
@@ -113,7 +113,7 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeFacts]:
         geometry = Geometry.from_affine(affine, voxels.shape)
         hu, changes = _convert_to_hu(voxels, files.where)
         reasons += changes
-        fingerprints = [hashlib.sha256(hu.data).digest()]
+        fingerprints = [_hash_upright(hu, affine)]
     else:
         hu, geometry, fingerprints, slice_reasons = read_series(files.slices, files.where)
         if not fingerprints:
@@ -148,6 +148,16 @@ def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[Reason]]:
             fix="give the CT in HU, as it was before any normalisation",
         )
     return hu, [_NOT_FINITE] * is_filled
+
+
+def _hash_upright(hu: Array, affine: Affine) -> bytes:
+    """Return what a volume shares with its copies, in whatever order they store their axes."""
+    from nibabel.orientations import apply_orientation, io_orientation
+
+    checksum = hashlib.sha256()
+    for image in apply_orientation(hu, io_orientation(affine)).T:
+        checksum.update(np.ascontiguousarray(image).data)
+    return checksum.digest()
 
 
 def _check_extent(geometry: Geometry, where: str) -> None:

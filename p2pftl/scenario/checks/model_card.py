@@ -28,7 +28,10 @@ class _Input(_Strict):
     slices: _Count | None
     spacing: Annotated[tuple[_Length, _Length, _Length], Strict(False)] | None
     stretch: bool
-    scale: Literal["HU", "HU + 1024", "other"] = "HU"
+    scale: Literal["HU", "HU without air", "HU + 1024", "other"] = "HU"
+    assume_hu: bool = False
+    channel: Annotated[int, Interval(ge=0, le=9999)] | None = None
+    nested: dict[str, list[str]] = {}
     mean: list[float] | None = None
     std: list[_Length] | None = None
     deep_range: Annotated[tuple[float, float], Strict(False)] | None
@@ -73,6 +76,9 @@ def check_card_for_task(card: Mapping[str, Any], task: TaskPolicy, where: str) -
     for key, is_needed in needed.items():
         if is_needed and images[key] is None:
             raise _make_error(f"input.{key}", where)
+    nested = images.get("nested", {})
+    if {*nested}.union(*nested.values()) - {*card["classes"]}:
+        raise _make_error("input.nested", where)
     if not card["classes"] and task.list_output_classes(("any",), trains=False):
         raise _make_error("classes", where)
     if task.describe_outputs((0.0, 1.0)).keys() - card["outputs"].keys():

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
+from functools import reduce
+from operator import or_
 from typing import Any
 
 import numpy as np
@@ -13,7 +15,7 @@ from scipy.sparse import csr_array
 from scipy.sparse.csgraph import maximum_bipartite_matching
 from scipy.spatial import KDTree
 
-from p2pftl.data.volumes.cohort import OriginalMasks, StructureMask, VolumeCohort
+from p2pftl.data.volumes.cohort import StructureMask, VolumeCohort, list_labels
 from p2pftl.data.volumes.geometry import Geometry
 from p2pftl.data.volumes.regions import Box, Mask, join_boxes
 
@@ -47,7 +49,7 @@ def compute_segmentation_metrics(
     lesions, found, false = np.where(cohort.contoured, np.zeros((3, *shape)), np.nan)
     for row, answer in zip(range(len(cohort)), answers, strict=True):
         original = cohort.get_original(row)
-        for number, box, true, predicted in pair_masks(original, answer):
+        for number, box, true, predicted in pair_masks(cohort, row, answer):
             at = row, number - 1
             dice[at] = compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
             distance[at] = compute_hd95(true, predicted, original.geometry, box)
@@ -71,12 +73,11 @@ def compute_segmentation_metrics(
 
 
 def pair_masks(
-    original: OriginalMasks, answer: StructureMask
+    cohort: VolumeCohort, row: int, answer: StructureMask
 ) -> Iterator[tuple[int, Box, Mask, Mask]]:
-    """Yield the contoured structures that the masks or the answer have, on the original voxels.
+    """Yield the contoured structures that a patient's masks or answer have, on the original voxels.
 
-    An answer has one class for each voxel. So where a smaller structure overlaps a larger one, its
-    class counts for the larger one too: everywhere if it lies wholly inside, else where both are.
+    The predicted mask is the one that `predict` writes: it includes the structures nested in it.
 
     Args:
         answer: class of each voxel of the training grid
@@ -84,20 +85,13 @@ def pair_masks(
     Yields:
         The number of the structure, a box, and in it the true and the predicted mask.
     """
-    answer, labels = original.restore(answer), original.paint()
+    original, labels = cohort.get_original(row), list_labels(cohort.nested, cohort.structures)
+    answer = original.restore(answer)
     boxes = dict(enumerate(find_objects(answer), 1))
-    sizes = {n: np.count_nonzero(labels[own.box] == n) for n, own in original.regions.items()}
     for number, region in original.regions.items():
-        within = labels[region.box]
-        others, counts = np.unique(within[region.unpack() & (within != number)], return_counts=True)
-        inner = [n for n, count in zip(others.tolist(), counts, strict=True) if count == sizes[n]]
-        box = join_boxes([region.box, *filter(None, map(boxes.get, [number, *inner]))])
-        true = region.unpack(box)
-        predicted = true & (answer[box] == labels[box])
-        for own in (number, *inner):
-            predicted |= answer[box] == own
-        if true.size:
-            yield number, box, true, predicted
+        box = join_boxes([region.box, *filter(None, map(boxes.get, labels[number - 1]))])
+        if (true := region.unpack(box)).size:
+            yield number, box, true, reduce(or_, (answer[box] == k for k in labels[number - 1]))
 
 
 def compute_dice(true: Mask, predicted: Mask, thicknesses: Sequence[float]) -> float:

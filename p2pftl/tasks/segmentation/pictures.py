@@ -56,7 +56,7 @@ def _compute_mean_dice(cohort: VolumeCohort, row: int, answer: Labels) -> float:
     original = cohort.get_original(row)
     values = [
         compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
-        for _, box, true, predicted in pair_masks(original, answer)
+        for _, box, true, predicted in pair_masks(cohort, row, answer)
     ]
     return float(np.mean(values)) if values else math.nan
 

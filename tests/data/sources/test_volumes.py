@@ -133,8 +133,10 @@ def test_nnunet_folders_are_read_as_they_are(tmp_path: Path) -> None:
     assert len(read(tmp_path, {})) == 5
     file.write_text(json.dumps({"labels": {"0": "background", "1": "liver", "2": "cancer"}}))
     assert read(tmp_path, {"organ": "liver|cancer"}).masks[0].max() == 1
-    file.write_text(json.dumps({"labels": {"background": 0, "all": [1, 2]}}))
-    with pytest.raises(DataError, match="regions"):
+    file.write_text(json.dumps({"labels": {"background": 0, "all": [1, 2], "core": "2"}}))
+    assert read(tmp_path, {}).nested == {"all": ["core"]}
+    file.write_text(json.dumps({"labels": {"background": 0, "all": [1, 2], "ignore": 3}}))
+    with pytest.raises(DataError, match="E334"):
         read(tmp_path, {})
 
 

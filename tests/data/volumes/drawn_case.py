@@ -145,7 +145,8 @@ def _make_dataset(sop_class: Any, modality: str, like: Dataset | None = None) ->
     data.file_meta = FileMetaDataset()
     data.file_meta.TransferSyntaxUID = ExplicitVRLittleEndian
     data.SOPClassUID, data.SOPInstanceUID, data.Modality = sop_class, generate_uid(), modality
-    for key in ("PatientID", "StudyInstanceUID", "FrameOfReferenceUID"):
+    data.FrameOfReferenceUID = "1.2.3"
+    for key in ("PatientID", "StudyInstanceUID"):
         setattr(data, key, getattr(like, key) if like else generate_uid())
     for key in ("PatientBirthDate", "PatientSex", "AccessionNumber", "StudyID", "StudyDate"):
         setattr(data, key, "")

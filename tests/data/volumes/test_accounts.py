@@ -8,8 +8,10 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import nibabel
 import numpy as np
 import pytest
+from pydicom import dcmread
 
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes import case_reader
@@ -177,6 +179,55 @@ def test_a_lesion_inside_an_organ_keeps_its_voxels(
     assert everywhere["organ"] == pytest.approx(2 * 384 / (384 + 2048))
 
 
+def test_nesting_is_that_of_the_data_set_and_not_of_the_patient(tmp_path: Path) -> None:
+    sticking_out = LESION.copy()
+    sticking_out[0, 0, 0] = True
+    write_case(tmp_path, 0, organ=ORGAN, lesion=sticking_out)
+    write_case(tmp_path, 1, organ=ORGAN)  # nobody has looked for a lesion
+    read = Read(tmp_path, NAMES)
+    assert read.catalogue.input_facts["nested"] == {"organ": ["lesion"]}
+    assert read.score(LABELS, LABELS)["dice_by_patient"]["organ"] == [1, 1]
+
+
+def test_nnunet_cases_may_end_like_channels_and_lost_ones_are_counted(tmp_path: Path) -> None:
+    write_nnunet(tmp_path)
+    for k in range(3):
+        write_image(tmp_path / f"imagesTr/amos_{k:04d}.nii.gz", make_hu(k))
+    for k in range(4):
+        write_image(tmp_path / f"labelsTr/amos_{k:04d}.nii.gz", LABELS)
+    (tmp_path / "imagesTr/Thumbs.db").touch()
+    read = Read(tmp_path, {})
+    assert (len(read.cohort), [note[:11] for note in read.catalogue.notes]) == (3, ["E341 1 of 4"])
+
+
+def test_a_copy_in_another_orientation_is_the_same_patient(tmp_path: Path) -> None:
+    for k, layout in enumerate([Layout(), Layout(order=(2, 0, 1), flips=(True, False, True))]):
+        write_image(tmp_path / f"{k}/ct.nii.gz", make_hu(), layout)
+        write_image(tmp_path / f"{k}/labels.nii.gz", LABELS, layout)
+    assert len({sample.patient for sample in Read(tmp_path, NUMBERS).catalogue.samples}) == 1
+
+
+def test_a_mask_is_not_mirrored_by_a_header_that_contradicts_itself(tmp_path: Path) -> None:
+    write_case(tmp_path, labels=LABELS)
+    mask = nibabel.load(file := tmp_path / "0/labels.nii.gz")
+    mirrored = mask.slicer[::-1].affine
+    doubtful = nibabel.Nifti1Image(np.asarray(mask.dataobj), mirrored)
+    doubtful.set_qform(mask.affine, 1, update_affine=False)
+    nibabel.save(doubtful, file)
+    with pytest.raises(DataError, match="E342"):
+        Read(tmp_path, NUMBERS)
+
+
+def test_contours_in_another_frame_of_reference_are_refused(tmp_path: Path) -> None:
+    assert read_contours(tmp_path, outline(2, *SQUARE)).size() == 16
+    contours = dcmread(tmp_path / "a/rs.dcm")
+    for region in contours.StructureSetROISequence:
+        region.ReferencedFrameOfReferenceUID = contours.FrameOfReferenceUID = "1.2.99"
+    contours.save_as(tmp_path / "a/rs.dcm")
+    with pytest.raises(DataError, match="E342"):
+        Read(tmp_path, NAMES)
+
+
 def test_a_nodule_that_vanishes_on_the_grid_stays_in_the_score(tmp_path: Path) -> None:
     nodule = np.zeros(SHAPE, bool)
     nodule[0, 0, 0] = True
@@ -207,10 +258,11 @@ def test_structures_that_a_table_leaves_out_hide_no_other(tmp_path: Path) -> Non
         ([outline(k, *SQUARE) for k in (1.5, 2.5, 3.5)], 48, Fate.BETWEEN, "lesion (3)"),
         ([outline(k, *SQUARE) for k in (2, 2.3)], 16, Fate.REPEATED, "lesion 16 of 32"),
         ([outline(k, *SQUARE) for k in (2, 4, 6)], 48, Fate.SPARSE, "lesion (1)"),
+        ([outline(k, *SQUARE) for k in (2, 3, 5)], 48, Fate.SPARSE, "lesion (1)"),
         ([outline(2, (-2, 2), (14, 18))], 4, Fate.OUTSIDE, "lesion 12 of 16"),
         ([outline(2, (3.6, 3.9), (3.6, 3.9))], 1, Fate.TINY, "lesion (1)"),
     ],
-    ids="hole twice crossing xor point open between thinner sparse outside tiny".split(),  # noqa: SIM905
+    ids="hole twice crossing xor point open between thinner sparse gap outside tiny".split(),  # noqa: SIM905
 )
 def test_contours_are_read_or_counted(
     tmp_path: Path, contours: list[Contour], size: int, fate: Fate, counts: str

@@ -95,8 +95,15 @@ def check_scores(drawing: Drawing, root: Path) -> None:
     assert np.array_equal(answer, cohort.masks[0])
     keys = "dice", "hd95", "lesion_sensitivity", "false_positives"
     perfect = compute_segmentation_metrics(cohort, [answer])
-    assert [perfect[key] for key in keys] == [1, 0, 1, 0]
-    assert perfect["dice_by_structure"] == dict.fromkeys(drawing.masks, 1)
+    for name, true in drawing.masks.items():
+        inner = [k for k, own in enumerate(drawing.masks, 1) if own in cohort.nested.get(name, ())]
+        best = np.isin(drawing.labels, [[*drawing.masks].index(name) + 1, *inner])
+        scores = [perfect[f"{key}_by_structure"][name] for key in keys]
+        if np.array_equal(best, true):
+            assert scores == [1, 0, 1, 0]
+        else:  # no label map can express structures that overlap in part
+            assert drawing.format != "label map"
+            assert scores[0] == pytest.approx(2 * (best & true).sum() / (best.sum() + true.sum()))
     coarse = replace(source, spacing=drawing.spacing)
     cohort = coarse.read(coarse.list_samples({}, 0).samples)
     empty = compute_segmentation_metrics(cohort, [np.zeros_like(cohort.masks[0])])

@@ -15,6 +15,7 @@ from pydicom import dcmread
 from p2pftl.data.volumes.mask_writer import write_masks
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
 from tests.data.ct_volume import SECRET
+from tests.data.volumes.drawn_case import write_slices
 from tests.data.volumes.scans import (
     BALL_HU,
     BALL_ML,
@@ -32,7 +33,9 @@ def write_ball(files: VolumeFiles, folder: Path) -> tuple[dict[str, str], list[s
     """Write the mask of the ball; return its files and the codes of the notes."""
     hu, facts = read_volume(files)
     mask = (hu == BALL_HU).astype(np.uint8)
-    written, reasons = write_masks(mask, facts.geometry, files, ["ball"], folder / "masks" / "1")
+    written, reasons = write_masks(
+        mask, facts.geometry, files, {"ball": [1]}, folder / "masks" / "1"
+    )
     return written, [reason.code for reason in reasons]
 
 
@@ -42,6 +45,17 @@ def check_with_itk(mask_file: str, volume: SimpleITK.Image) -> None:
     laid = SimpleITK.Resample(mask, volume, interpolator=SimpleITK.sitkNearestNeighbor)
     expected = SimpleITK.GetArrayFromImage(volume) == BALL_HU
     np.testing.assert_array_equal(SimpleITK.GetArrayFromImage(laid), expected)
+
+
+def test_a_seg_has_the_inner_structure_in_the_outer_too(tmp_path: Path) -> None:
+    write_slices(tmp_path / "series", np.random.default_rng(0).integers(-99, 99, (2, 16, 16)))
+    files, mask = find_volume(tmp_path / "series"), np.zeros((2, 16, 16), np.uint8)
+    mask[:, 2:8, 2:8], mask[0, 3:5, 3:5] = 1, 2
+    structures, geometry = {"organ": [1, 2], "lesion": [2]}, read_volume(files)[1].geometry
+    written, reasons = write_masks(mask, geometry, files, structures, tmp_path / "masks" / "1")
+    voxels = highdicom.seg.segread(written["dicom_seg"]).get_volume().array
+    assert voxels.sum((0, 1, 2)).tolist() == [72, 4]
+    assert [reason.code for reason in reasons] == ["E349"]
 
 
 def make_odd_nifti(name: str) -> Any:

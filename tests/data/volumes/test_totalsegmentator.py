@@ -55,7 +55,7 @@ def test_structures_sites_and_splits_are_those_of_the_folder(source: Volumes) ->
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("liver", "spleen")
     assert [(s.scanner, s.split) for s in catalogue.samples] == [line[:2] for line in LINES]
-    assert [note[:4] for note in catalogue.notes] == ["E304"]  # J is small
+    assert [note[:4] for note in catalogue.notes] == ["E303", "E304"]  # institutes; J is small
     cohort = source.read(catalogue.samples[:2])
     assert cohort.contoured.all()
     np.testing.assert_array_equal(cohort.masks, [MASK, MASK == 1])
@@ -73,7 +73,7 @@ def test_a_site_that_is_too_small_is_refused_until_it_is_left_out(source: Volume
     with pytest.raises(DataError, match="E304"):
         split_into_shards(source.list_samples({}, 0), list("abc"), BySite(), 0.2, 0, 0)
     catalogue = replace(source, sites=("A", "I")).list_samples({}, 0)
-    assert [note[:18] for note in catalogue.notes] == ["E303 1 of 11 cases"]
+    assert [note[:18] for note in catalogue.notes[1:]] == ["E303 1 of 11 cases"]
     shard = split_into_shards(catalogue, list("ab"), BySite(), 0.2, 0, 0)["b"]
     parts = (shard.train, shard.validation, shard.test)
     assert ["".join(s.scanner for s in part) for part in parts] == ["IIII", "I", "A"]

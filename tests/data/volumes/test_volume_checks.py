@@ -63,16 +63,22 @@ def test_a_blank_volume_is_left_out(tmp_path: Path) -> None:
     assert list_volumes(tmp_path, [CT, CT + 1, NOT_HU["blank"]]).notes[0].startswith("E332 1 of 3")
 
 
-def test_hu_clipped_to_a_window_or_of_a_bone_need_no_note(tmp_path: Path) -> None:
-    bone = np.where(CT > 0, CT + 950, CT)
-    assert list_volumes(tmp_path, [CT, CT.clip(-100, 250), bone]).notes == ()
+def test_hu_of_a_bone_and_a_data_set_without_air_need_no_note(tmp_path: Path) -> None:
+    assert list_volumes(tmp_path / "a", [CT, CT + 1, np.where(CT > 45, CT + 950, CT)]).notes == ()
+    assert list_volumes(tmp_path / "b", [(CT + k).clip(-100, 250) for k in range(3)]).notes == ()
+
+
+@pytest.mark.parametrize("odd", [CT - 1024, CT / 10, CT.clip(-100, 250)])
+def test_a_volume_on_another_scale_than_the_others_is_noted(tmp_path: Path, odd: Any) -> None:
+    (note,) = list_volumes(tmp_path, [CT, CT + 1, odd]).notes
+    assert note.startswith("E325 1 of 3 volumes")
 
 
 def test_shifted_values_need_a_shifted_window(tmp_path: Path) -> None:
     volumes = [CT + 1024, CT + 1025]
     assert list_volumes(tmp_path, volumes).notes[0].startswith("E325 2 of 2 volumes")
     catalogue = list_volumes(tmp_path, volumes, window=(1064, 400))
-    assert (catalogue.notes, catalogue.scale) == ((), "HU + 1024")
+    assert (catalogue.notes, catalogue.input_facts["scale"]) == ((), "HU + 1024")
     with pytest.raises(DataError, match=r"E320 .*labels\.csv:2"):
         list_volumes(tmp_path, [CT, *volumes], window=(1064, 400))
     (note,) = list_volumes(tmp_path, [CT, *volumes], window=(1064, 400), assume_hu=True).notes

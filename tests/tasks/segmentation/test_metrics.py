@@ -57,11 +57,11 @@ def test_hd95_of_many_points_is_exact() -> None:
     assert score(answer, true)["hd95"] == pytest.approx(expected)
 
 
-def test_a_structure_that_partly_overlaps_counts_for_the_other_only_where_both_are() -> None:
+def test_an_answer_for_one_structure_is_none_for_another_that_it_partly_overlaps() -> None:
     large, small = block(2, 2, 2) | block(6, 2, 2), block(2, 2, 4)
-    assert score(np.where(small, 2, large), large, small)["dice"] == 1
-    only_small = score(2 * small, large, small)["dice_by_structure"]
-    assert only_small == {"1": pytest.approx(2 * 32 / (128 + 32)), "2": 1}
+    best = score(np.where(small, 2, large), large, small)["dice_by_structure"]
+    assert best == {"1": pytest.approx(2 * 96 / (128 + 96)), "2": 1}
+    assert score(2 * small, large, small)["dice_by_structure"] == {"1": 0, "2": 1}
 
 
 def test_dice_is_by_volume_where_slices_are_uneven() -> None:
