@@ -28,7 +28,7 @@ from p2pftl.scenario.pretraining import pin_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.scenario.source_task import MEAN_MODEL, SourceTask
-from p2pftl.synthetic.sources.names import UNRENDERED
+from p2pftl.synthetic.sources.phantom_cache import UNRENDERED
 from p2pftl.tasks.interfaces import DataShape
 
 

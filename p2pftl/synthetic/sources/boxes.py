@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 import numpy as np
@@ -11,17 +11,16 @@ import numpy.typing as npt
 from annotated_types import Interval
 
 from p2pftl.data.boxes import BoxCohort, Boxes, find_bounding_slices, label_images, project_boxes
-from p2pftl.data.cohort import Catalogue, DataSource, ProgressCallback, Sample, Shard
+from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.data.scanner import Scanner
 from p2pftl.rng import derive_seed, make_generator
-from p2pftl.synthetic.sources.names import RANDOM_KEY, UNRENDERED
 from p2pftl.synthetic.sources.phantom_cache import (
+    UNRENDERED,
     Case,
+    PhantomSource,
     StoredCase,
-    assign_scanners,
+    derive_patient_seed,
     load_case,
-    map_shards,
-    prepare_cases,
 )
 from p2pftl.synthetic.sources.thorax import (
     TASK_CLASSES,
@@ -31,7 +30,6 @@ from p2pftl.synthetic.sources.thorax import (
 )
 
 if TYPE_CHECKING:
-    from p2pftl.synthetic.anatomy.lesions import Pathology
     from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 
 VERSION = "2"  # part of the file names in the cache; raise it when anatomy, physics or boxes change
@@ -42,10 +40,11 @@ TUBE_DISTANCE_M = 1.8  # from focus to detector of a chest stand
 TUBE_MAS = 2.0  # mA s at dose 1
 
 View = Literal["ct", "radiograph"]
+CaseImages = tuple[npt.NDArray[np.int16 | np.uint8], tuple[Boxes, ...]]
 
 
 @dataclass(frozen=True)
-class SyntheticBoxes(DataSource):
+class SyntheticBoxes(PhantomSource):
     """Synthetic lesions with boxes computed from the lesion masks, stored in a cache folder.
 
     Connected parts of a lesion mask are one finding. Findings below 20 mm2 in a slice, or 200 mm3
@@ -83,27 +82,6 @@ class SyntheticBoxes(DataSource):
         )
         return Catalogue(samples, TASK_CLASSES[self.task], synthetic=True, unit=self._unit)
 
-    def prepare(
-        self,
-        shards: Mapping[str, Shard],
-        scanners: Mapping[str, Scanner],
-        seed: int,
-        progress: ProgressCallback,
-    ) -> dict[str, Shard]:
-        """Create the images that the cache does not have yet.
-
-        Each patient is imaged by the scanner of its twin.
-
-        Raises:
-            P2pftlError: as `prepare_cases`
-        """
-        cases = {
-            key: self.build_case(sample, scanner, seed)
-            for key, (sample, scanner) in assign_scanners(shards, scanners).items()
-        }
-        files = prepare_cases(cases, self.cache, progress)
-        return map_shards(shards, lambda key, sample: replace(sample, file=str(files[key])))
-
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read the images of prepare() as [N, size, size] int16 HU (ct) or uint8 grey (radiograph).
 
@@ -131,14 +109,9 @@ class SyntheticBoxes(DataSource):
 
     def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> SyntheticCase:
         """Return the description of one patient's images from one scanner."""
-        return SyntheticCase(
-            seed=derive_seed(seed, RANDOM_KEY, "patient", sample.patient),
-            pathology=choose_pathology(self.task, sample, seed),
-            view=self.view,
-            size=self.size,
-            images=self._images_per_patient,
-            scanner=scanner,
-        )
+        patient_seed = derive_patient_seed(sample, seed)
+        pathology, images = choose_pathology(self.task, sample, seed), self._images_per_patient
+        return SyntheticCase(patient_seed, pathology, images, self.size, scanner, self.view)
 
     @property
     def _images_per_patient(self) -> int:
@@ -151,78 +124,38 @@ class SyntheticBoxes(DataSource):
 
 @dataclass(frozen=True)
 class SyntheticCase(Case):
-    """Description of one patient's images from one scanner.
+    """One patient's images from one scanner, with the boxes of the lesions."""
 
-    Attributes:
-        seed: seed of the patient
-        pathology: lesion of the patient
-        view: ct or radiograph
-        size: side of the images in pixels
-        images: number of images
-        scanner: settings of the scanner
-    """
-
-    seed: int
-    pathology: Pathology
     view: View
-    size: int
-    images: int
-    scanner: Scanner
 
     @property
     def cache_name(self) -> str:
-        keys = self.pathology, self.view, self.size, self.images, *self.scanner.cache_key
+        keys = self.pathology, self.view, self.size, self.slices, *self.scanner.cache_key
         return f"{derive_seed(self.seed, VERSION, *keys, bits=128):032x}"
 
     def render(self) -> StoredCase:
-        images = render_case(self)
-        facts = {"boxes": images.boxes, "pixel_mm": float(images.pixel_mm)}
-        return StoredCase(facts, {"pixels": images.pixels})
+        """Return `pixels` [k, n, n], `boxes` (k times [m, 4]) and `pixel_mm`, a pixel's width."""
+        # imported here, as it takes scipy, which list_samples() does not need
+        from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 
-
-@dataclass(frozen=True)
-class CaseImages:
-    """Rendered images of a case.
-
-    Attributes:
-        pixels: [k, n, n]
-        boxes: boxes of each image, k times [m, 4]
-        pixel_mm: side of a pixel in mm; its width in a radiograph
-    """
-
-    pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
-    boxes: tuple[Boxes, ...]
-    pixel_mm: float
-
-
-def render_case(case: SyntheticCase) -> CaseImages:
-    """Render one case in this process."""
-    # imported here, as it takes scipy, which list_samples() does not need
-    from p2pftl.synthetic.anatomy.patient import SyntheticPatient
-
-    patient = SyntheticPatient(case.seed, case.pathology, case.size, kvp=case.scanner.kvp)
-    if case.view == "ct":
-        return _render_ct_slices(case, patient)
-    return _render_radiograph(case, patient)
+        patient = SyntheticPatient(self.seed, self.pathology, self.size, kvp=self.scanner.kvp)
+        render_view = _render_ct_slices if self.view == "ct" else _render_radiograph
+        pixels, boxes = render_view(self, patient)
+        return StoredCase({"boxes": boxes, "pixel_mm": float(patient.pixel_mm)}, {"pixels": pixels})
 
 
 def _render_ct_slices(case: SyntheticCase, patient: SyntheticPatient) -> CaseImages:
     """Render slices through the lesions and simulate their acquisition."""
-    from p2pftl.synthetic.acquisition import simulate_acquisition
-
     slices = [
         patient.render_slice(level, case.scanner.slice_mm)
-        for level in patient.choose_levels(case.images)
+        for level in patient.choose_levels(case.slices)
     ]
-    anatomy = np.stack([hu for hu, _, _ in slices]).astype(np.float64)
-    acquired = simulate_acquisition(
-        anatomy, case.scanner, patient.pixel_mm, make_generator(case.seed, "acquisition")
-    )
+    acquired = case.acquire(np.stack([hu for hu, _, _ in slices]), patient.pixel_mm)
     boxes = tuple(
         project_boxes(find_bounding_slices(lesion, MIN_FINDING_MM2 / patient.pixel_mm**2))
         for _, _, lesion in slices
     )
-    return CaseImages(acquired.hu.numpy(), boxes, patient.pixel_mm)
+    return acquired.hu.numpy(), boxes
 
 
 def _render_radiograph(case: SyntheticCase, patient: SyntheticPatient) -> CaseImages:
@@ -249,7 +182,7 @@ def _render_radiograph(case: SyntheticCase, patient: SyntheticPatient) -> CaseIm
     lesions = np.stack([lesion for _, _, lesion in slices])
     findings = find_bounding_slices(lesions, MIN_FINDING_MM3 / (level_mm * patient.pixel_mm**2))
     boxes = project_boxes(findings, scale=(1.0, case.size / levels))
-    return CaseImages(grey[None], (boxes,), patient.pixel_mm)
+    return grey[None], (boxes,)
 
 
 def _compute_air_photons(case: SyntheticCase, patient: SyntheticPatient) -> float:

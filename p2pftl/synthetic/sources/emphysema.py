@@ -4,20 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pftl.data.cohort import (
-    Catalogue,
-    Cohort,
-    ProgressCallback,
-    Sample,
-    Shard,
-    Window,
-    stack_targets,
-)
+from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window, stack_targets
 from p2pftl.data.scanner import Scanner
-from p2pftl.synthetic.sources.phantom_cache import map_shards
 from p2pftl.synthetic.sources.thorax import SyntheticCT, SyntheticTask
 
 if TYPE_CHECKING:
@@ -51,28 +42,6 @@ class SyntheticEmphysema(SyntheticCT):
         samples = tuple(replace(sample, label=0) for sample in catalogue.samples)
         return replace(catalogue, samples=samples, classes=self.targets, amounts=self.targets)
 
-    def prepare(
-        self,
-        shards: Mapping[str, Shard],
-        scanners: Mapping[str, Scanner],
-        seed: int,
-        progress: ProgressCallback,
-    ) -> dict[str, Shard]:
-        """Create the series that the cache does not have yet, and measure each slice.
-
-        Raises:
-            P2pftlError: as `prepare_cases`
-        """
-        from p2pftl.data.emphysema import compute_emphysema_index  # here, as it takes scipy
-
-        @cache  # test samples are in every shard
-        def add_index(sample: Sample) -> Sample:
-            image = self.read([sample])
-            return replace(sample, targets=(compute_emphysema_index(image.pixels, image.pixel_mm),))
-
-        prepared = super().prepare(shards, scanners, seed, progress)
-        return map_shards(prepared, lambda _, sample: add_index(sample))
-
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read the files of prepare() as [N, size, size] int16 HU.
 
@@ -83,6 +52,13 @@ class SyntheticEmphysema(SyntheticCT):
         return replace(
             super().read(samples), window=self.window, targets=targets, target_names=names
         )
+
+    def _locate_sample(self, sample: Sample, folder: Path, scanner: Scanner) -> Sample:
+        from p2pftl.data.emphysema import compute_emphysema_index  # here, as it takes scipy
+
+        sample = super()._locate_sample(sample, folder, scanner)
+        image = self.read([sample])
+        return replace(sample, targets=(compute_emphysema_index(image.pixels, image.pixel_mm),))
 
     def _choose_pathology(self, sample: Sample, seed: int) -> Pathology:
         return "emphysema"

@@ -1,4 +1,4 @@
-"""Render each synthetic case once, and keep it below `synthetic` in the cache.
+"""Base of the synthetic sources: render each case once, and keep it in the cache.
 
 A case is a folder with the file ENTRY (see `entry_file`), and maybe DICOM files. ENTRY is written
 last and has the checksums of all, so a case that is torn is noticed and rendered again. The same
@@ -11,22 +11,34 @@ import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cache
 from itertools import cycle
 from operator import methodcaller
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import numpy.typing as npt
 
 from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.cache_folder import get_cache_folder, make_cache_part, translate_cache_errors
 from p2pftl.data.cache import entry_file
 from p2pftl.data.cache.workers import map_in_processes
-from p2pftl.data.cohort import ProgressCallback, Sample, Shard
+from p2pftl.data.cohort import DataSource, ProgressCallback, Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
-from p2pftl.synthetic.sources.names import UNRENDERED
+from p2pftl.rng import derive_seed, make_generator
 
+if TYPE_CHECKING:  # they import torch and scipy, which list_samples() does not need
+    from p2pftl.synthetic.acquisition import AcquiredImages
+    from p2pftl.synthetic.anatomy.lesions import Pathology
+
+# The old word for synthetic CT. It seeds every patient, so another spelling
+# would change all images, and with them all results.
+RANDOM_KEY = "phantom"
+UNRENDERED = f"{RANDOM_KEY}:"  # prefix of `Sample.file` until the images are rendered
 ENTRY = ".case"  # hidden, so that the data source `dicom` passes over it
 SeriesKey = tuple[str, str]
 """Twin, or COMMON_TEST for the common test set, and patient."""
@@ -48,8 +60,15 @@ class StoredCase:
     files: Mapping[str, bytes] = field(default_factory=dict)
 
 
+@dataclass(frozen=True)
 class Case(ABC):
-    """Base of the dataclasses that describe one patient as one scanner shows it."""
+    """One patient as one scanner shows it, in `slices` images of `size` x `size` pixels."""
+
+    seed: int
+    pathology: Pathology
+    slices: int
+    size: int
+    scanner: Scanner
 
     @property
     @abstractmethod
@@ -65,40 +84,82 @@ class Case(ABC):
         assert isinstance(rendered, StoredCase)
         return rendered
 
+    def acquire(self, hu: npt.NDArray[np.float32], pixel_mm: float) -> AcquiredImages:
+        """Simulate the scan of the true anatomy [k, n, n] in HU."""
+        from p2pftl.synthetic.acquisition import simulate_acquisition
 
-def prepare_cases(
-    cases: Mapping[SeriesKey, Case], cache: str, progress: ProgressCallback
+        noise = make_generator(self.seed, "acquisition")
+        # float64, so that rounding to whole HU gives the same image on every machine
+        return simulate_acquisition(hu.astype(np.float64), self.scanner, pixel_mm, noise)
+
+
+class PhantomSource(DataSource):
+    """A data source whose patients are rendered, each by the scanner of its twin."""
+
+    cache: str
+
+    def prepare(
+        self,
+        shards: Mapping[str, Shard],
+        scanners: Mapping[str, Scanner],
+        seed: int,
+        progress: ProgressCallback,
+    ) -> dict[str, Shard]:
+        """Render the cases that the cache lacks, on all cores.
+
+        Raises:
+            DataError: E307 or E509 if the cache cannot be written
+            ScenarioError: E118 if a scanner is outside the range of the model
+            UsageError: E610 if a process dies
+        """
+
+        @cache  # test samples are in every shard
+        def locate(key: SeriesKey, sample: Sample) -> Sample:
+            return self._locate_sample(sample, folders[key], cases[key].scanner)
+
+        assigned = assign_scanners(shards, scanners)
+        cases = {key: self.build_case(*pair, seed) for key, pair in assigned.items()}
+        folders = _store_cases(cases, self.cache, progress)
+        return map_shards(shards, locate)
+
+    @abstractmethod
+    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> Case:
+        """Describe the patient of `sample`, scanned by `scanner`."""
+
+    def _locate_sample(self, sample: Sample, folder: Path, scanner: Scanner) -> Sample:
+        """Return the sample as `read` takes it, once its case is in `folder`."""
+        return replace(sample, file=str(folder))
+
+
+def derive_patient_seed(sample: Sample, seed: int) -> int:
+    """Return the seed of the anatomy of the sample's patient."""
+    return derive_seed(seed, RANDOM_KEY, "patient", sample.patient)
+
+
+def _store_cases(
+    cases: Mapping[SeriesKey, Case], place: str, progress: ProgressCallback
 ) -> dict[SeriesKey, Path]:
-    """Render the cases that the cache lacks, on all cores, and return the folder of each.
-
-    Args:
-        cache: folder of the cache, "" for that of `get_cache_folder`
-
-    Raises:
-        DataError: E307 or E509 if the cache cannot be written
-        ScenarioError: E118 if a scanner is outside the range of the model
-        UsageError: E610 if a process dies
-    """
-    root = get_cache_folder(cache) / "synthetic"
+    """Render and write the cases that the cache lacks, and return the folder of each."""
+    root = get_cache_folder(place) / "synthetic"
     folders = {key: root / case.cache_name for key, case in cases.items()}
     distinct = {folders[key]: case for key, case in cases.items()}
     missing = {folder: case for folder, case in distinct.items() if not _is_complete(folder)}
     stored = len(distinct) - len(missing)
     progress(stored, len(distinct))
     if missing:  # a cache that is complete may be read-only
-        with translate_cache_errors(cache):
-            make_cache_part("synthetic", cache)
+        with translate_cache_errors(place):
+            make_cache_part("synthetic", place)
     with closing(map_in_processes(methodcaller("render"), [*missing.values()])) as results:
         for done, (folder, rendered) in enumerate(zip(missing, results, strict=True), stored + 1):
             case = missing[folder].finish(rendered)
-            with translate_cache_errors(cache):
+            with translate_cache_errors(place):
                 _write_case(folder, case)
             progress(done, len(distinct))
     return folders
 
 
 def load_case(folder: str | Path) -> StoredCase:
-    """Read facts and arrays of a case of `prepare_cases`.
+    """Read facts and arrays of a case that is prepared.
 
     Raises:
         DataError: E301 if it was not prepared, E330 if it was deleted or damaged since

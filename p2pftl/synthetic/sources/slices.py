@@ -14,7 +14,6 @@ from annotated_types import Interval, MinLen
 from p2pftl.data.cohort import (
     Catalogue,
     Cohort,
-    DataSource,
     ProgressCallback,
     Sample,
     Shard,
@@ -22,9 +21,9 @@ from p2pftl.data.cohort import (
     stack_targets,
 )
 from p2pftl.data.scanner import Scanner
-from p2pftl.synthetic.anatomy.outlines import STRUCTURES
-from p2pftl.synthetic.sources.phantom_cache import load_case
-from p2pftl.synthetic.sources.volumes import FOV_MM, LesionKind, SyntheticVolumes, decode_contours
+from p2pftl.synthetic.anatomy.outlines import STRUCTURES, Structure
+from p2pftl.synthetic.sources.phantom_cache import Case, PhantomSource, load_case, map_shards
+from p2pftl.synthetic.sources.volumes import FOV_MM, LesionKind, SyntheticVolumes
 
 Target = Literal["lungs", "lesions", "heart", "liver", "spleen", "affected_lung"]
 AFFECTED_LUNG = "affected_lung"
@@ -32,7 +31,7 @@ MIN_AREA_MM2 = 100.0  # a slice that shows less of a structure counts as one wit
 
 
 @dataclass(frozen=True)
-class SyntheticSlices(DataSource):
+class SyntheticSlices(PhantomSource):
     """Slices of synthetic thorax CT, with values for `task: multilabel` or `regression`.
 
     Attributes:
@@ -75,30 +74,16 @@ class SyntheticSlices(DataSource):
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
-        """Create the volumes that the cache does not have yet, and look up what each slice shows.
+        """Render as `PhantomSource` does, and look up what each slice shows."""
+        contours = self._volumes.assign_contours(scanners, seed)
+        return map_shards(
+            super().prepare(shards, scanners, seed, progress),
+            lambda key, sample: self._add_targets(sample, contours[key[0]]),
+        )
 
-        Raises:
-            P2pftlError: as `prepare_cases`
-        """
-        prepared = self._volumes.prepare(shards, scanners, seed, progress)
-
-        def describe(planned: Sequence[Sample], found: Sequence[Sample]) -> tuple[Sample, ...]:
-            return tuple(
-                replace(
-                    sample, index=plan.index, targets=_get_targets(self.targets, sample, plan.index)
-                )
-                for plan, sample in zip(planned, found, strict=True)
-            )
-
-        return {
-            twin: Shard(
-                describe(shard.train, prepared[twin].train),
-                describe(shard.validation, prepared[twin].validation),
-                describe(shard.test, prepared[twin].test),
-                describe(shard.own_test, prepared[twin].own_test),
-            )
-            for twin, shard in shards.items()
-        }
+    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> Case:
+        """Describe the volume that the slice `sample` is from."""
+        return self._volumes.build_case(sample, scanner, seed)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read the slices of prepare() as [N, size, size] int16 HU.
@@ -132,22 +117,14 @@ class SyntheticSlices(DataSource):
             cache=self.cache,
         )
 
-
-def _get_targets(names: Sequence[Target], volume: Sample, index: int) -> tuple[float | None, ...]:
-    """Return the targets of a slice, None for what its twin does not know or is undefined.
-
-    Args:
-        names: names of the targets
-        volume: the volume, as `SyntheticVolumes` describes it
-        index: number of the slice
-    """
-    areas = dict(zip(STRUCTURES, _measure_areas(volume.file)[index], strict=True))
-    known = dict(zip(STRUCTURES, decode_contours(volume.index), strict=True))
-    shown = {name: float(areas[name] >= MIN_AREA_MM2) if known[name] else None for name in areas}
-    lung = areas["lungs"] + areas["lesions"]  # the mask of the lungs is without the lesions
-    has_share = known["lungs"] and known["lesions"] and lung >= MIN_AREA_MM2
-    share = round(100 * float(areas["lesions"] / lung), 4) if has_share else None
-    return tuple(share if name == AFFECTED_LUNG else shown[name] for name in names)
+    def _add_targets(self, sample: Sample, known: Sequence[Structure]) -> Sample:
+        """Set the targets of a slice: None for what is undefined, or not `known` to its twin."""
+        areas = dict(zip(STRUCTURES, _measure_areas(sample.file)[sample.index], strict=True))
+        values: dict[str, float] = {name: float(areas[name] >= MIN_AREA_MM2) for name in known}
+        lung = areas["lungs"] + areas["lesions"]  # the mask of the lungs is without the lesions
+        if "lungs" in known and "lesions" in known and lung >= MIN_AREA_MM2:
+            values[AFFECTED_LUNG] = round(100 * float(areas["lesions"] / lung), 4)
+        return replace(sample, targets=tuple(map(values.get, self.targets)))
 
 
 @lru_cache(maxsize=2)  # the slices of a volume come one after the other

@@ -15,31 +15,21 @@ from annotated_types import Interval
 
 from p2pftl import codes
 from p2pftl.data.cache.workers import map_in_processes
-from p2pftl.data.cohort import (
-    Catalogue,
-    Cohort,
-    DataSource,
-    ProgressCallback,
-    Sample,
-    Shard,
-    TrueAnatomy,
-    Window,
-)
+from p2pftl.data.cohort import Catalogue, Cohort, Sample, TrueAnatomy, Window
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.synthetic.anatomy.render import RenderedSlices, RenderRequest, render_patient
 from p2pftl.synthetic.modulation import measure_water_diameter
-from p2pftl.synthetic.sources.names import RANDOM_KEY, UNRENDERED
 from p2pftl.synthetic.sources.phantom_cache import (
+    RANDOM_KEY,
+    UNRENDERED,
     Case,
-    SeriesKey,
+    PhantomSource,
     StoredCase,
-    assign_scanners,
+    derive_patient_seed,
     load_case,
-    map_shards,
-    prepare_cases,
     require_rendered,
 )
 
@@ -66,7 +56,7 @@ OPACITIES: tuple[Pathology, ...] = ("ggo", "consolidation", "mixed")
 
 
 @dataclass(frozen=True)
-class SyntheticCT(DataSource):
+class SyntheticCT(PhantomSource):
     """Synthetic thorax CT, stored as DICOM series in a cache folder.
 
     Attributes:
@@ -100,32 +90,6 @@ class SyntheticCT(DataSource):
             for index in range(self.slices)
         )
         return Catalogue(samples, TASK_CLASSES[self.task], synthetic=True, unit="HU")
-
-    def prepare(
-        self,
-        shards: Mapping[str, Shard],
-        scanners: Mapping[str, Scanner],
-        seed: int,
-        progress: ProgressCallback,
-    ) -> dict[str, Shard]:
-        """Create the series that the cache does not have yet.
-
-        Each patient is scanned by the scanner of its twin.
-
-        Raises:
-            P2pftlError: as `prepare_cases`
-        """
-        from p2pftl.synthetic.dicom_write import kernel_name
-
-        def locate(key: SeriesKey, sample: Sample) -> Sample:
-            file, scanner = folders[key] / _name_file(sample.index), assigned[key][1]
-            group = f"{scanner.vendor} {kernel_name(scanner)}"
-            return replace(sample, file=str(file), index=0, scanner=group)
-
-        assigned = assign_scanners(shards, scanners)
-        cases = {key: self.build_case(*pair, seed) for key, pair in assigned.items()}
-        folders = prepare_cases(cases, self.cache, progress)
-        return map_shards(shards, locate)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read the files of prepare() as [N, size, size] int16 HU; pixel_mm is the median.
@@ -174,12 +138,17 @@ class SyntheticCT(DataSource):
 
     def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> SyntheticSeries:
         """Return the series of the patient of `sample`, scanned by `scanner`."""
-        patient_seed = derive_seed(seed, RANDOM_KEY, "patient", sample.patient)
+        patient_seed = derive_patient_seed(sample, seed)
         pathology = self._choose_pathology(sample, seed)
-        request = RenderRequest(
-            patient_seed, pathology, self.size, self.slices, scanner.slice_mm, scanner.kvp
+        return SyntheticSeries(
+            patient_seed, pathology, self.slices, self.size, scanner, sample.patient
         )
-        return SyntheticSeries(sample.patient, request, scanner)
+
+    def _locate_sample(self, sample: Sample, folder: Path, scanner: Scanner) -> Sample:
+        from p2pftl.synthetic.dicom_write import kernel_name
+
+        group = f"{scanner.vendor} {kernel_name(scanner)}"
+        return replace(sample, file=str(folder / _name_file(sample.index)), index=0, scanner=group)
 
     def _choose_pathology(self, sample: Sample, seed: int) -> Pathology:
         return choose_pathology(self.task, sample, seed)
@@ -214,23 +183,20 @@ def choose_pathology(task: SyntheticTask, sample: Sample, seed: int) -> Patholog
 
 @dataclass(frozen=True)
 class SyntheticSeries(Case):
-    """One patient, scanned by one scanner: files 0001.dcm, 0002.dcm, ... and the true anatomy.
-
-    Attributes:
-        patient: local key of the patient
-        request: request that renders the anatomy
-    """
+    """One patient, scanned by one scanner: files 0001.dcm, 0002.dcm, ... and the true anatomy."""
 
     patient: str
-    request: RenderRequest
-    scanner: Scanner
+
+    @property
+    def request(self) -> RenderRequest:
+        """What determines the true anatomy."""
+        slice_mm, kvp = self.scanner.slice_mm, self.scanner.kvp
+        return RenderRequest(self.seed, self.pathology, self.size, self.slices, slice_mm, kvp)
 
     @property
     def cache_name(self) -> str:
-        request, scanner = self.request, self.scanner
-        keys = self.patient, request.pathology, scanner.vendor, *scanner.cache_key
-        name = derive_seed(request.seed, VERSION, *keys, request.size, request.slices, bits=128)
-        return f"{name:032x}"
+        keys = self.patient, self.pathology, self.scanner.vendor, *self.scanner.cache_key
+        return f"{derive_seed(self.seed, VERSION, *keys, self.size, self.slices, bits=128):032x}"
 
     def render(self) -> RenderedSlices:
         return render_patient(self.request)
@@ -250,16 +216,9 @@ class SyntheticSeries(Case):
 
     def _scan(self, rendered: RenderedSlices) -> Iterator[tuple[str, bytes]]:
         """Yield name and content of each DICOM file."""
-        from p2pftl.synthetic.acquisition import simulate_acquisition
         from p2pftl.synthetic.dicom_write import DicomStudy, write_slice
 
-        acquired = simulate_acquisition(
-            # float64, so that rounding to whole HU gives the same file on every machine
-            rendered.hu.astype(np.float64),
-            self.scanner,
-            rendered.pixel_mm,
-            make_generator(self.request.seed, "acquisition"),
-        )
+        acquired = self.acquire(rendered.hu, rendered.pixel_mm)
         diameters = measure_water_diameter(rendered.hu, rendered.pixel_mm)
         for row, level in enumerate(rendered.levels):
             starved = bool(acquired.out_of_model[row])

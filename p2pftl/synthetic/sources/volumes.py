@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, ClassVar, Literal
 
@@ -11,22 +11,23 @@ import numpy.typing as npt
 from annotated_types import Interval
 
 from p2pftl import codes
-from p2pftl.data.cohort import Catalogue, DataSource, ProgressCallback, Sample, Shard, Window
+from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard, Window
 from p2pftl.data.findings import Finding
 from p2pftl.data.scanner import Scanner
-from p2pftl.data.volumes.cohort import StructureMask, Volume, VolumeCohort
+from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import DataError, suggest_name
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.synthetic.anatomy.outlines import STRUCTURES, Structure
-from p2pftl.synthetic.sources.names import RANDOM_KEY, UNRENDERED
 from p2pftl.synthetic.sources.phantom_cache import (
     COMMON_TEST,
+    RANDOM_KEY,
+    UNRENDERED,
     Case,
+    PhantomSource,
     StoredCase,
-    assign_scanners,
+    derive_patient_seed,
     load_case,
     map_shards,
-    prepare_cases,
 )
 
 VERSION = "3"  # part of the file names in the cache; raise it when anatomy, physics or masks change
@@ -37,7 +38,7 @@ LesionKind = Literal["ggo", "consolidation", "mixed", "nodule"]
 
 
 @dataclass(frozen=True)
-class SyntheticVolumes(DataSource):
+class SyntheticVolumes(PhantomSource):
     """Synthetic thorax CT with the masks of five structures, stored in a cache folder.
 
     The structures are lungs, lesions, heart, liver and spleen. Every patient has lesions, and the
@@ -102,24 +103,11 @@ class SyntheticVolumes(DataSource):
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
-        """Create the volumes that the cache does not have yet.
-
-        Each patient is scanned by the scanner of its twin.
-
-        Raises:
-            P2pftlError: as `prepare_cases`
-        """
-        cases = {
-            key: self._build_case(sample, scanner, seed)
-            for key, (sample, scanner) in assign_scanners(shards, scanners).items()
-        }
-        files = prepare_cases(cases, self.cache, progress)
-        contours = {COMMON_TEST: STRUCTURES, **self._choose_contours(sorted(scanners), seed)}
+        """Render as `PhantomSource` does; `Sample.index` gets the contoured structures."""
+        contours = self.assign_contours(scanners, seed)
         return map_shards(
-            shards,
-            lambda key, sample: replace(
-                sample, file=str(files[key]), index=_encode_contours(contours[key[0]])
-            ),
+            super().prepare(shards, scanners, seed, progress),
+            lambda key, sample: replace(sample, index=_encode_contours(contours[key[0]])),
         )
 
     def read(  # type: ignore[override]
@@ -130,7 +118,7 @@ class SyntheticVolumes(DataSource):
         Raises:
             DataError: E301, E330
         """
-        contoured = np.array([decode_contours(sample.index) for sample in samples], np.bool_)
+        contoured = np.array([_decode_contours(sample.index) for sample in samples], np.bool_)
         volumes, masks = [], []
         for row, sample in enumerate(samples):
             arrays = load_case(sample.file).arrays
@@ -145,6 +133,15 @@ class SyntheticVolumes(DataSource):
             self.window,
             STRUCTURES,
         )
+
+    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> VolumeCase:
+        """Describe the volume of the patient of `sample`, scanned by `scanner`."""
+        patient_seed = derive_patient_seed(sample, seed)
+        return VolumeCase(patient_seed, self.lesions, self.slices, self.size, scanner)
+
+    def assign_contours(self, twins: Iterable[str], seed: int) -> dict[str, Sequence[Structure]]:
+        """Return the contoured structures of each twin, and of COMMON_TEST."""
+        return {COMMON_TEST: STRUCTURES, **self._choose_contours(sorted(twins), seed)}
 
     def _choose_contours(self, twins: Sequence[str], seed: int) -> dict[str, Sequence[Structure]]:
         """Return the contoured structures of each twin.
@@ -171,61 +168,29 @@ class SyntheticVolumes(DataSource):
             for place, i in enumerate(generator.permutation(len(twins)))
         }
 
-    def _build_case(self, sample: Sample, scanner: Scanner, seed: int) -> VolumeCase:
-        return VolumeCase(
-            seed=derive_seed(seed, RANDOM_KEY, "patient", sample.patient),
-            lesions=self.lesions,
-            slices=self.slices,
-            size=self.size,
-            scanner=scanner,
-        )
-
 
 @dataclass(frozen=True)
 class VolumeCase(Case):
-    """Description of one patient's volume from one scanner.
-
-    Attributes:
-        seed: seed of the patient
-        lesions: kind of the lesions
-        slices: number of slices
-        size: side of the slices in pixels
-        scanner: settings of the scanner
-    """
-
-    seed: int
-    lesions: LesionKind
-    slices: int
-    size: int
-    scanner: Scanner
+    """One patient's volume from one scanner."""
 
     @property
     def cache_name(self) -> str:
-        keys = self.lesions, self.slices, self.size, *self.scanner.cache_key
+        keys = self.pathology, self.slices, self.size, *self.scanner.cache_key
         return f"{derive_seed(self.seed, VERSION, *keys, bits=128):032x}"
 
     def render(self) -> StoredCase:
-        volume, mask = render_volume(self)
-        return StoredCase({}, {"volume": volume, "mask": mask})
+        """Return the acquired `volume` in HU and the `mask` of the true anatomy, [k, n, n] each."""
+        # imported here, as it takes scipy, which list_samples() does not need
+        from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 
-
-def render_volume(case: VolumeCase) -> tuple[Volume, StructureMask]:
-    """Render one case in this process: the acquired volume, and the masks of the true anatomy."""
-    # imported here, as they take scipy and torch, which list_samples() does not need
-    from p2pftl.synthetic.acquisition import simulate_acquisition
-    from p2pftl.synthetic.anatomy.patient import SyntheticPatient
-
-    patient = SyntheticPatient(case.seed, case.lesions, case.size, FOV_MM, kvp=case.scanner.kvp)
-    step = HEIGHT_MM / case.slices
-    levels = [patient.build.lung_mm - (k + 0.5) * step for k in range(case.slices)]
-    slices = [patient.render_structures(z, case.scanner.slice_mm) for z in levels]
-    acquired = simulate_acquisition(
-        np.stack([hu for hu, _ in slices]).astype(np.float64),
-        case.scanner,
-        patient.pixel_mm,
-        make_generator(case.seed, "acquisition"),
-    )
-    return acquired.hu.numpy(), np.stack([mask for _, mask in slices])
+        patient = SyntheticPatient(
+            self.seed, self.pathology, self.size, FOV_MM, kvp=self.scanner.kvp
+        )
+        step = HEIGHT_MM / self.slices
+        levels = [patient.build.lung_mm - (k + 0.5) * step for k in range(self.slices)]
+        slices = [patient.render_structures(z, self.scanner.slice_mm) for z in levels]
+        volume = self.acquire(np.stack([hu for hu, _ in slices]), patient.pixel_mm).hu.numpy()
+        return StoredCase({}, {"volume": volume, "mask": np.stack([mask for _, mask in slices])})
 
 
 def _encode_contours(contoured: Sequence[Structure]) -> int:
@@ -233,6 +198,6 @@ def _encode_contours(contoured: Sequence[Structure]) -> int:
     return sum(1 << STRUCTURES.index(name) for name in contoured)
 
 
-def decode_contours(bits: int) -> npt.NDArray[np.bool_]:
+def _decode_contours(bits: int) -> npt.NDArray[np.bool_]:
     """Return whether each structure was contoured, from Sample.index."""
     return np.array([bits >> k & 1 for k in range(len(STRUCTURES))], np.bool_)

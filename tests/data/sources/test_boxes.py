@@ -17,7 +17,7 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes, mark_test_fold
 from p2pftl.errors import DataError
 from p2pftl.synthetic.anatomy.patient import SyntheticPatient
-from p2pftl.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View, render_case
+from p2pftl.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View
 from tests.data.ct_file import SECRET, elements, encode
 
 SMALL = SyntheticBoxes(patients=4, slices=2, size=64)
@@ -41,8 +41,8 @@ def test_parts_that_touch_at_a_corner_are_one_and_small_ones_are_left_out() -> N
 
 def test_each_box_is_the_tight_bound_of_a_lesion() -> None:
     case = SMALL.build_case(ILL, Scanner(), seed=3)
-    done, patient = render_case(case), SyntheticPatient(case.seed, "nodule", 64)
-    for level, boxes in zip(patient.choose_levels(2), done.boxes, strict=True):
+    done, patient = case.render(), SyntheticPatient(case.seed, "nodule", 64)
+    for level, boxes in zip(patient.choose_levels(2), done.facts["boxes"], strict=True):
         lesion = patient.render_slice(level, Scanner().slice_mm)[2]
         assert len(boxes)
         boxed = np.zeros_like(lesion)
@@ -59,15 +59,15 @@ def test_each_box_is_the_tight_bound_of_a_lesion() -> None:
 def test_the_radiograph_is_denser_where_the_lesions_are() -> None:
     source = replace(SMALL, view="radiograph", task="consolidation")
     case = source.build_case(ILL, Scanner(), seed=2)
-    ill, sound = render_case(case), render_case(replace(case, pathology="normal"))
-    denser = ill.pixels[0].astype(int) - sound.pixels[0]
+    ill, sound = case.render(), replace(case, pathology="normal").render()
+    denser = ill.arrays["pixels"][0].astype(int) - sound.arrays["pixels"][0]
     inside = np.zeros((64, 64), bool)
-    for left, top, right, bottom in np.rint(ill.boxes[0]).astype(int):
+    for left, top, right, bottom in np.rint(ill.facts["boxes"][0]).astype(int):
         inside[top:bottom, left:right] = True
-    assert ill.pixels.shape == (1, 64, 64)
+    assert ill.arrays["pixels"].shape == (1, 64, 64)
     assert 0 < inside.mean() < 0.6
     assert denser[inside].mean() > 10 > abs(denser[~inside].mean())
-    assert [len(boxes) for boxes in sound.boxes] == [0]
+    assert [len(boxes) for boxes in sound.facts["boxes"]] == [0]
 
 
 @pytest.mark.parametrize("view", ["ct", "radiograph"])
@@ -91,11 +91,11 @@ def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
     assert told[-1] == (7, 7)
     assert ready["ct-01"].test == ready["ct-02"].test
     cohort = source.read(ready["ct-02"].train)
-    here = [render_case(source.build_case(sample, scanners["ct-02"], 7)) for sample in rest]
+    here = [source.build_case(sample, scanners["ct-02"], 7).render() for sample in rest]
     assert cohort.labels.tolist() == [sample.label for sample in rest]
     for row, (sample, done) in enumerate(zip(rest, here, strict=True)):
-        assert np.array_equal(cohort.pixels[row], done.pixels[sample.index])
-        assert np.array_equal(cohort.boxes[row], done.boxes[sample.index])
+        assert np.array_equal(cohort.pixels[row], done.arrays["pixels"][sample.index])
+        assert np.array_equal(cohort.boxes[row], done.facts["boxes"][sample.index])
         assert len(cohort.boxes[row]) == len(cohort.kinds[row])
         assert bool(len(cohort.boxes[row])) == bool(sample.label)
     other = source.read(ready["ct-01"].train)

@@ -15,7 +15,7 @@ from p2pftl.synthetic.anatomy.outlines import outline_left_dome, outline_organs
 from p2pftl.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.synthetic.anatomy.shapes import ellipse_distance
 from p2pftl.synthetic.anatomy.vessels import rasterize_beads
-from p2pftl.synthetic.sources.volumes import VolumeCase, render_volume
+from p2pftl.synthetic.sources.volumes import VolumeCase
 
 LINE = np.arange(-170, 170, 4, dtype=np.float32)
 X, Y = np.meshgrid(LINE, LINE)  # mm to the left and to the back of the patient
@@ -66,7 +66,7 @@ def test_liver_crosses_the_midline_below_the_heart_and_spleen_is_behind_the_stom
 
 
 def test_a_volume_has_its_spleen_at_the_left_and_back():
-    _, mask = render_volume(VolumeCase(1, "consolidation", 8, 32, Scanner(slice_mm=1)))
+    mask = VolumeCase(1, "consolidation", 8, 32, Scanner(slice_mm=1)).render().arrays["mask"]
     slices, rows, columns = np.nonzero(mask == 5)
     assert slices.max() <= 1
     assert rows.mean() > 18

@@ -13,7 +13,7 @@ from p2pftl.data.split import Iid, split_into_shards
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import DataError
 from p2pftl.synthetic.anatomy.outlines import STRUCTURES
-from p2pftl.synthetic.sources.volumes import SyntheticVolumes, VolumeCase, render_volume
+from p2pftl.synthetic.sources.volumes import SyntheticVolumes, VolumeCase
 from tests.synthetic.in_process import render_volumes_here
 
 SMALL = SyntheticVolumes(patients=9, slices=12, size=32)
@@ -84,12 +84,12 @@ def test_contours_name_the_structures_of_some_twins_and_others_have_all(
 
 
 def test_a_scanner_changes_the_image_not_the_patient() -> None:
-    case = VolumeCase(seed=5, lesions="nodule", slices=8, size=32, scanner=Scanner())
-    hu, mask = render_volume(case)
-    shifted, same_mask = render_volume(replace(case, scanner=Scanner(hu_offset=40)))
+    case = VolumeCase(seed=5, pathology="nodule", slices=8, size=32, scanner=Scanner())
+    hu, mask = case.render().arrays.values()
+    shifted, same_mask = replace(case, scanner=Scanner(hu_offset=40)).render().arrays.values()
     assert np.array_equal(mask, same_mask)
     assert np.median(shifted - hu) == 40
-    assert np.array_equal(hu, render_volume(case)[0])
+    assert np.array_equal(hu, case.render().arrays["volume"])
 
 
 @pytest.mark.parametrize(
