@@ -3,7 +3,7 @@
 This is an image-domain model (constants from XCIST/gecatsim 1.6.6 spectra: tungsten 7 deg, 3 mm Al,
 3 mm Lumex). It is valid for 70..140 kVp and at least 30 detected photons per ray. It does not model
 scatter, bowtie filters, helical artefacts, metal or iterative reconstruction. The kernel `lung` has
-no measured curve and uses that of `bone`.
+no measured curve and uses that of `bone`. The noise is isotropic.
 Units: mm, HU, kV, mA s per rotation; frequencies in 1/mm.
 """
 
@@ -109,7 +109,6 @@ def simulate_acquisition(
     geometry: Geometry = TYPICAL_GEOMETRY,
     *,
     condition: HardwareCondition = NO_FAULTS,
-    sectors: int = 1,
     dtype: NoiseDtype = np.float64,
 ) -> AcquiredImages:
     """Simulate a scan: blur by the MTF, then noise, artefacts and calibration error.
@@ -117,8 +116,6 @@ def simulate_acquisition(
     Args:
         hu: true anatomy [B, n, n] in HU
         pixel_mm: side of a pixel in mm
-        sectors: angular sectors of the noise. 1 is isotropic; 6 is directional as in a patient,
-            which needs 256 pixels or more (at 128 the pixel grid aliases the direction away).
         dtype: dtype of the noise; float32 is twice as fast and gives different noise
 
     Raises:
@@ -130,12 +127,10 @@ def simulate_acquisition(
         true = true.float()
     side = true.shape[-1]
     exposed = replace(scanner, dose=scanner.dose * condition.output)
-    sigma, starved = noise_sigma(true, exposed, pixel_mm, geometry, sectors=sectors)
+    sigma, starved = noise_sigma(true, exposed, pixel_mm, geometry)
     noise = sigma * generate_noise(
-        true.shape, scanner.curve, pixel_mm, generator, geometry, sectors=sectors, dtype=dtype
+        true.shape, scanner.curve, pixel_mm, generator, geometry, dtype=dtype
     ).to(true)
-    if sectors > 1:
-        noise = noise.sum(1)
     mtf = _make_mtf_filter(side, pixel_mm, scanner.curve, geometry).to(true)
     images = torch.fft.irfft2(torch.fft.rfft2(true) * mtf, s=(side, side)) + noise
     if not condition.is_artefact_free:
@@ -146,12 +141,7 @@ def simulate_acquisition(
 
 
 def generate_added_noise(
-    hu: ImageBatch,
-    scanner: Scanner,
-    factor: float,
-    pixel_mm: float,
-    generator: np.random.Generator,
-    geometry: Geometry = TYPICAL_GEOMETRY,
+    hu: ImageBatch, scanner: Scanner, factor: float, pixel_mm: float, generator: np.random.Generator
 ) -> Tensor:
     """Return the noise that makes acquired images look like images at a lower dose.
 
@@ -177,18 +167,13 @@ def generate_added_noise(
             fix="noise can be added to acquired images, not removed",
         )
     images = torch.as_tensor(hu).float()
-    sigma, _ = noise_sigma(images, scanner, pixel_mm, geometry)
-    noise = generate_noise(images.shape, scanner.curve, pixel_mm, generator, geometry).float()
+    sigma, _ = noise_sigma(images, scanner, pixel_mm)
+    noise = generate_noise(images.shape, scanner.curve, pixel_mm, generator).float()
     return math.sqrt(1 / factor - 1) * sigma * noise
 
 
 def noise_sigma(
-    hu: ImageBatch,
-    scanner: Scanner,
-    pixel_mm: float,
-    geometry: Geometry = TYPICAL_GEOMETRY,
-    *,
-    sectors: int = 1,
+    hu: ImageBatch, scanner: Scanner, pixel_mm: float, geometry: Geometry = TYPICAL_GEOMETRY
 ) -> tuple[Tensor, Tensor]:
     """Compute the local noise of images.
 
@@ -201,8 +186,8 @@ def noise_sigma(
         pixel_mm: side of a pixel in mm
 
     Returns:
-        The standard deviation in HU, [B, n, n], or [B, sectors, n, n] for the rays of each sector
-        alone; and [B] bool, whether any ray had fewer than 30 photons.
+        The standard deviation in HU, [B, n, n]; and [B] bool, whether any ray had fewer than
+        30 photons.
 
     Raises:
         ScenarioError: E118 if a setting is outside the range of the model
@@ -223,13 +208,7 @@ def noise_sigma(
     starved = (photons < MIN_PHOTONS).any(2).any(0)
     variance = ray_variance(photons.clamp(min=MIN_PHOTONS), scanner.kvp)[:, :, None]
     back = F.grid_sample(variance, across, align_corners=False, padding_mode="border")
-    if sectors == 1:
-        mean = back.mean(0)[:, None]
-    else:
-        mean = torch.einsum("ka,abij->bkij", _make_ray_weights(sectors).to(back), back)
-    local = F.interpolate(mean, size=(side, side), mode="bilinear")
-    if sectors == 1:
-        local = local[:, 0]
+    local = F.interpolate(back.mean(0)[:, None], size=(side, side), mode="bilinear")[:, 0]
     return image_noise(local, scanner.kvp, scanner.curve, geometry), starved
 
 
@@ -240,7 +219,6 @@ def generate_noise(
     generator: np.random.Generator,
     geometry: Geometry = TYPICAL_GEOMETRY,
     *,
-    sectors: int = 1,
     dtype: NoiseDtype = np.float64,
 ) -> Tensor:
     """Return noise of unit variance with the power spectrum of the kernel.
@@ -249,16 +227,11 @@ def generate_noise(
         shape: [B, n, n]
         kernel: name of a built-in kernel, or an MTF
         pixel_mm: side of a pixel in mm
-
-    Returns:
-        [B, n, n], or the parts of each sector as [B, sectors, n, n]
     """
     white = torch.from_numpy(generator.standard_normal(tuple(shape), dtype=dtype))
     side = shape[-1]
     noise_filter = _make_noise_filter(side, pixel_mm, kernel, geometry).to(white)
     spectrum = torch.fft.rfft2(white) * noise_filter
-    if sectors > 1:
-        spectrum = spectrum[:, None] * _make_sector_masks(side, sectors).to(white)
     noise: Tensor = torch.fft.irfft2(spectrum, s=(side, side))
     return noise
 
@@ -463,30 +436,3 @@ def _make_ray_grids(dtype: torch.dtype) -> tuple[Tensor, Tensor]:
     along = torch.stack([s * angle.cos() - t * angle.sin(), s * angle.sin() + t * angle.cos()], -1)
     detector = s * angle.cos() + t * angle.sin()
     return along, torch.stack([detector, torch.zeros_like(detector)], -1)
-
-
-@lru_cache(maxsize=32)
-def _make_sector_masks(side: int, sectors: int) -> Tensor:
-    """Return the share of each angular sector in each frequency, [sectors, n, n // 2 + 1].
-
-    The shares of a frequency sum to 1: all sectors use the same white noise, so amplitudes add up,
-    not powers.
-    """
-    angle = np.arctan2(np.fft.fftfreq(side)[:, None], np.fft.rfftfreq(side)[None]) % math.pi
-    weight = _weight_sectors(angle[None], sectors)
-    return torch.from_numpy(weight / weight.sum(0, keepdims=True))
-
-
-@lru_cache(maxsize=8)
-def _make_ray_weights(sectors: int) -> Tensor:
-    """Return the weight of each ray angle in the noise of each sector, [sectors, angles]."""
-    weight = _weight_sectors((np.arange(RAY_ANGLES) * math.pi / RAY_ANGLES)[None], sectors)
-    return torch.from_numpy(weight / weight.sum(1, keepdims=True))
-
-
-def _weight_sectors(angle: Spectrum, sectors: int) -> Spectrum:
-    """Return triangular weights of `angle` around the centre of each sector; sectors overlap."""
-    centre = (np.arange(sectors) + 0.5) * math.pi / sectors
-    centre = centre.reshape(-1, *[1] * (angle.ndim - 1))
-    distance = (angle - centre + math.pi / 2) % math.pi - math.pi / 2
-    return np.clip(1 - np.abs(distance) / (math.pi / sectors), 0, None)

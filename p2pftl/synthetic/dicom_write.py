@@ -172,7 +172,6 @@ def create_ct_slice(
     z_mm: float,
     pixel_mm: float,
     *,
-    vendor_quirks: bool = True,
     quality_control: bool = False,
 ) -> FileDataset:
     """Create the DICOM data set of one axial slice.
@@ -182,14 +181,12 @@ def create_ct_slice(
         number: number of the slice, from 1
         z_mm: position in mm, rising towards the head
         pixel_mm: side of a pixel in mm
-        vendor_quirks: write Exposure, GeneratorPower, FocalSpots and RevolutionTime as the vendor
-            does, not as the standard says
         quality_control: mark it as an image of a phantom
     """
     vendor = VENDOR_PROFILES[scanner.vendor]
     data = _create_dataset(make_uid(*study.identity, scanner.vendor, number))
     _set_identity(data, vendor, scanner, study)
-    _set_acquisition(data, vendor, scanner, vendor_quirks)
+    _set_acquisition(data, vendor, scanner)
     _set_slice_geometry(data, number, z_mm, pixel_mm, image.shape[0])
     if quality_control:
         data.QualityControlImage = "YES"
@@ -245,9 +242,7 @@ def _set_identity(
     data.SeriesNumber = data.AcquisitionNumber = 1
 
 
-def _set_acquisition(
-    data: Dataset, vendor: VendorProfile, scanner: Scanner, vendor_quirks: bool
-) -> None:
+def _set_acquisition(data: Dataset, vendor: VendorProfile, scanner: Scanner) -> None:
     mas = scanner.mas * scanner.dose
     data.ScanOptions = "HELICAL MODE"
     data.GantryDetectorTilt = 0
@@ -261,14 +256,14 @@ def _set_acquisition(
     data.ExposureTime = round(ROTATION_S * 1000)
     data.XRayTubeCurrent = max(1, round(mas / ROTATION_S))
     share = vendor.exposure_share / (scanner.pitch if vendor.effective_exposure else 1)
-    data.Exposure = max(1, round(mas * (share if vendor_quirks else 1)))
+    data.Exposure = max(1, round(mas * share))
     if scanner.modulation:
         data.ExposureModulationType = "Z_EC"
     data.FilterType = vendor.filter
     data.ConvolutionKernel = kernel_name(scanner)
-    data.GeneratorPower = vendor.generator if vendor_quirks else min(vendor.generator, 48)
-    data.FocalSpots = list(vendor.focal_spots) if vendor_quirks else vendor.focal_spots[-1]
-    if vendor.names_rotation or not vendor_quirks:
+    data.GeneratorPower = vendor.generator
+    data.FocalSpots = list(vendor.focal_spots)
+    if vendor.names_rotation:
         data.RevolutionTime = ROTATION_S
     data.SingleCollimationWidth = 0.625
     data.TotalCollimationWidth = COLLIMATION_MM

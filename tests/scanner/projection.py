@@ -152,20 +152,6 @@ def thorax(side, pixel):
     return image
 
 
-def angular_power(images, sectors=8):
-    """Share of the noise power in each of `sectors` directions, of patches [..., m, m]."""
-    power = (
-        (torch.fft.fft2(images - images.mean((-1, -2), keepdim=True)).abs() ** 2)
-        .reshape(-1, *images.shape[-2:])
-        .mean(0)
-    )
-    f = torch.fft.fftfreq(images.shape[-1])
-    angle = torch.atan2(f[:, None], f[None]) % math.pi
-    which = (angle / (math.pi / sectors)).long().clamp(max=sectors - 1)
-    found = torch.stack([power[which == number].mean() for number in range(sectors)])
-    return found / found.mean()
-
-
 def radial_power(images, pixel, bins=16):
     """Radial noise power of patches [..., m, m], normalised to sum 1, up to Nyquist."""
     power = (

@@ -12,7 +12,6 @@ from p2pftl.synthetic.acquisition import (
     compute_mean_nps_frequency,
     compute_mtf,
     compute_mtf50,
-    generate_noise,
     simulate_acquisition,
 )
 from p2pftl.synthetic.artefacts import make_cupping_artefact, make_ring_artefact
@@ -125,25 +124,3 @@ def test_curves_of_the_kernels_are_the_published_ones():
         compute_mean_nps_frequency(kernel) for kernel in ("soft", "standard", "bone")
     ] == pytest.approx([0.276, 0.350, 0.492], abs=0.003)
     assert compute_mtf("ramlak", torch.tensor([0.0]).numpy())[0] == 1
-
-
-@pytest.mark.parametrize("sectors", [2, 6])
-def test_sectors_share_the_noise_and_sum_to_it(sectors):
-    parts = generate_noise(
-        (1, 64, 64), "standard", 2.0, make_generator(2, "parts"), sectors=sectors
-    )
-    whole = generate_noise((1, 64, 64), "standard", 2.0, make_generator(2, "parts"))
-    assert torch.allclose(parts.sum(1), whole)
-
-
-def test_directional_noise_in_a_round_phantom_is_as_large_as_isotropic_noise():
-    image, radius = water(128, 2.0, copies=16)
-    once, six = (
-        simulate_acquisition(
-            image, Scanner(mas=50), 2.0, make_generator(3, "k"), sectors=sectors
-        ).hu.double()
-        for sectors in (1, 6)
-    )
-    assert six[:, radius < 60].std().item() == pytest.approx(
-        once[:, radius < 60].std().item(), rel=0.04
-    )

@@ -88,18 +88,17 @@ def test_acquired_slices_are_valid_images_whatever_ails_the_scanner(tmp_path, ma
 
 
 @dciodvfy
-@pytest.mark.parametrize("odd", [True, False])
 @pytest.mark.parametrize("maker", VENDOR_PROFILES)
-def test_slices_of_the_water_phantom_are_valid_images(tmp_path, maker, odd):
+def test_slices_of_the_water_phantom_are_valid_images(tmp_path, maker):
     protocol = PhantomProtocol()
     image = water_phantom.scan_water_phantom(protocol, np.random.default_rng(1))[0]
     scanner, study = (
         replace(protocol.scanner, vendor=maker),
         DicomStudy("WATER", ("water", maker), "O", 0),
     )
-    create_ct_slice(
-        image, scanner, study, 1, 0.0, protocol.pixel_mm, vendor_quirks=odd, quality_control=True
-    ).save_as(tmp_path / "water.dcm", enforce_file_format=True)
+    create_ct_slice(image, scanner, study, 1, 0.0, protocol.pixel_mm, quality_control=True).save_as(
+        tmp_path / "water.dcm", enforce_file_format=True
+    )
     assert complaints(tmp_path / "water.dcm") == []
 
 
@@ -188,15 +187,12 @@ def test_our_reader_knows_every_kernel_that_is_written(maker, group):
 
 
 def test_odd_vendors_write_exposure_in_units_of_their_own():
-    def exposure(maker, odd):
-        return create_ct_slice(
-            IMAGE, Scanner(vendor=maker, mas=200), STUDY, 1, 0.0, 2.5, vendor_quirks=odd
-        )
+    def exposure(maker):
+        return create_ct_slice(IMAGE, Scanner(vendor=maker, mas=200), STUDY, 1, 0.0, 2.5)
 
-    assert [exposure(maker, False).Exposure for maker in VENDOR_PROFILES] == [200] * 4
-    assert exposure("SIEMENS", True).Exposure == 160
-    assert exposure("GE", True).Exposure == 10
-    assert exposure("GE", True).GeneratorPower == 48000
-    assert len(exposure("TOSHIBA", True).FocalSpots) == 2
-    assert "RevolutionTime" not in exposure("PHILIPS", True)
-    assert exposure("PHILIPS", False).RevolutionTime == 0.5
+    assert exposure("SIEMENS").Exposure == 160
+    assert exposure("GE").Exposure == 10
+    assert exposure("GE").GeneratorPower == 48000
+    assert len(exposure("TOSHIBA").FocalSpots) == 2
+    assert "RevolutionTime" not in exposure("PHILIPS")
+    assert exposure("GE").RevolutionTime == 0.5

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
-from annotated_types import Gt
 from scipy import ndimage
 
 from p2pftl.data.dicom.padding import find_padding
@@ -21,27 +20,9 @@ BODY_HU = -400.0
 FAT_HU = (-160.0, -50.0)
 AORTA_MM, AORTA_HU = (14.0, 36.0), (0.0, 100.0)
 MIN_TISSUE_PIXELS = 200
-
-
-@dataclass(frozen=True)
-class SurrogateLimits:
-    """Usual values in patients and the largest allowed deviation of the median over slices.
-
-    Attributes:
-        air: air outside the patient, HU
-        air_off: allowed deviation of `air`, HU
-        fat: subcutaneous fat, HU
-        fat_off: allowed deviation of `fat`, HU
-        aorta: blood in the descending aorta without contrast medium, HU
-        aorta_off: allowed deviation of `aorta`, HU
-    """
-
-    air: float = -1000.0
-    air_off: Annotated[float, Gt(0)] = 10.0
-    fat: float = -100.0
-    fat_off: Annotated[float, Gt(0)] = 15.0
-    aorta: float = 45.0
-    aorta_off: Annotated[float, Gt(0)] = 25.0
+# usual value and largest allowed deviation of the median over slices, HU: air outside the patient,
+# subcutaneous fat, and blood in the descending aorta without contrast medium
+USUAL_HU = {"air": (-1000.0, 10.0), "fat": (-100.0, 15.0), "aorta": (45.0, 25.0)}
 
 
 @dataclass(frozen=True)
@@ -74,13 +55,12 @@ def measure_surrogates(hu: npt.ArrayLike, pixel_mm: float) -> SurrogateReading:
 
 
 def judge_surrogates(
-    readings: Sequence[SurrogateReading], limits: SurrogateLimits = SurrogateLimits()
+    readings: Sequence[SurrogateReading],
 ) -> tuple[Literal["pass", "warn"], tuple[str, ...]]:
     """Return "warn" and the reasons if a median over the slices is out of limits, else "pass"."""
     reasons = []
-    for name in ("air", "fat", "aorta"):
+    for name, (usual, tolerance) in USUAL_HU.items():
         median = compute_surrogate_median(readings, name)
-        usual, tolerance = getattr(limits, name), getattr(limits, f"{name}_off")
         if median is not None and not abs(median - usual) <= tolerance:
             reasons.append(f"{name} of patients {median:.0f} HU, usual {usual:g} +- {tolerance:g}")
     return ("warn" if reasons else "pass"), tuple(reasons)

@@ -22,8 +22,6 @@ from p2pftl.scanner.qa.phantom_position import (
 )
 from p2pftl.scanner.qa.protocol import PhantomProtocol, PhantomReading
 from p2pftl.synthetic.acquisition import (
-    TYPICAL_GEOMETRY,
-    Geometry,
     image_noise,
     photons_in_air,
     ray_variance,
@@ -72,7 +70,6 @@ def scan_water_phantom(
     condition: HardwareCondition = NO_FAULTS,
     *,
     images: int = 1,
-    geometry: Geometry = TYPICAL_GEOMETRY,
 ) -> npt.NDArray[np.int16]:
     """Simulate scans of the phantom, [B, n, n] HU.
 
@@ -85,7 +82,6 @@ def scan_water_phantom(
         protocol.scanner,
         protocol.pixel_mm,
         generator,
-        geometry,
         condition=condition,
         dtype=np.float32,
     )
@@ -93,20 +89,16 @@ def scan_water_phantom(
     return hu
 
 
-def predict_phantom_noise(
-    protocol: PhantomProtocol, *, output: float = 1.0, geometry: Geometry = TYPICAL_GEOMETRY
-) -> float:
+def predict_phantom_noise(protocol: PhantomProtocol, *, output: float = 1.0) -> float:
     """Return the noise at the centre of the phantom that the model predicts, HU.
 
     Args:
         output: output of the tube relative to a new one
     """
     scanner = replace(protocol.scanner, dose=output)
-    photons = photons_in_air(scanner, geometry) * math.exp(
-        -water_mu(protocol.kvp) * protocol.diameter_mm
-    )
+    photons = photons_in_air(scanner) * math.exp(-water_mu(protocol.kvp) * protocol.diameter_mm)
     variance = ray_variance(torch.tensor(photons, dtype=torch.float64), protocol.kvp)
-    return float(image_noise(variance, protocol.kvp, protocol.curve, geometry))
+    return float(image_noise(variance, protocol.kvp, protocol.curve))
 
 
 def measure_water_phantom(

@@ -6,7 +6,6 @@ from scipy import ndimage
 
 from p2pftl.rng import make_generator
 from p2pftl.scanner.qa.surrogates import (
-    SurrogateLimits,
     SurrogateReading,
     compute_surrogate_median,
     judge_surrogates,
@@ -82,8 +81,6 @@ def test_surrogates_warn_and_never_more():
     assert status == "warn"
     assert len(reasons) == 3
     assert judge_surrogates([]) == ("pass", ())
-    assert judge_surrogates(
-        [SurrogateReading(-900.0, None, None)], SurrogateLimits(air_off=200.0)
-    ) == ("pass", ())
+    assert judge_surrogates([SurrogateReading(-995.0, None, None)]) == ("pass", ())
     assert compute_surrogate_median(usual, "fat") == pytest.approx(-100, abs=5)
     assert compute_surrogate_median([SurrogateReading(None, None, None)], "fat") is None

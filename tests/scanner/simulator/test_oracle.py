@@ -65,37 +65,15 @@ def test_radial_noise_power_has_the_shape_of_the_reference(kernel):
 
 
 @pytest.mark.slow
-def test_six_sectors_give_noise_the_direction_it_has_in_a_thorax():
+def test_noise_in_a_thorax_is_as_large_as_that_of_a_reconstruction():
     side, pixel = 256, 360 / 256
     image = projection.thorax(side, pixel)
     reference = projection.noise_images(image, pixel, protocol("standard"), GEOMETRY, 16, 3)
-    wrong = {}
-    for sectors in (1, 6):
-        sigma, _ = noise_sigma(image[None], protocol("standard"), pixel, GEOMETRY, sectors=sectors)
-        grain = generate_noise(
-            (32, side, side),
-            "standard",
-            pixel,
-            make_generator(9, sectors),
-            GEOMETRY,
-            sectors=sectors,
-        )
-        seen = sigma * grain if sectors == 1 else (sigma * grain).sum(1)
-        places = [
-            (side // 2 + round(y / pixel), side // 2 + round(x / pixel))
-            for y, x in ((-10, 75), (0, 0), (40, 0), (-80, 0))
-        ]
-        shares = [
-            [
-                projection.angular_power(images[:, row - 16 : row + 16, column - 16 : column + 16])
-                for images in (reference, seen)
-            ]
-            for row, column in places
-        ]
-        wrong[sectors] = float(np.mean([(one - other).abs().mean() for one, other in shares]))
-        assert (seen.std(0) / reference.std(0))[image > -900].median() == pytest.approx(1, abs=0.06)
-    assert wrong[6] < 0.12
-    assert wrong[6] < wrong[1] / 2.5
+    sigma, _ = noise_sigma(image[None], protocol("standard"), pixel, GEOMETRY)
+    seen = sigma * generate_noise(
+        (32, side, side), "standard", pixel, make_generator(9, 1), GEOMETRY
+    )
+    assert (seen.std(0) / reference.std(0))[image > -900].median() == pytest.approx(1, abs=0.06)
 
 
 # Water 203 and 300 mm with a wall, kVp, mAs, kernel; photons, HU of the model and of XCIST.
