@@ -61,16 +61,10 @@ def project_boxes(
         scale: factors on x and y
     """
     x_scale, y_scale = scale
-    boxes = []
-    for rows, *_, columns in bounds:
-        boxes.append(
-            (
-                columns.start * x_scale,
-                rows.start * y_scale,
-                columns.stop * x_scale,
-                rows.stop * y_scale,
-            )
-        )
+    boxes = [
+        (columns.start * x_scale, rows.start * y_scale, columns.stop * x_scale, rows.stop * y_scale)
+        for rows, *_, columns in bounds
+    ]
     return np.array(boxes, np.float32).reshape(-1, 4)
 
 

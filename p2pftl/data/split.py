@@ -39,13 +39,13 @@ class Iid(PatientSplit):
         """
         names = sorted(twins)
         _check_patient_count(patients, names, 1)
-        permutation = make_generator(seed, "split", "iid").permutation(len(names))
         order = [
             key
             for label, keys in _group_by_class(patients).items()
-            for key in _shuffle_patients(keys, seed, "iid", label)
+            for key in _shuffle(keys, seed, "iid", label)
         ]
-        return {names[i]: order[start :: len(names)] for start, i in enumerate(permutation)}
+        turns = _shuffle(names, seed, "iid")
+        return {name: order[start :: len(names)] for start, name in enumerate(turns)}
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,7 @@ class Dirichlet(PatientSplit):
         """Assign `counts` [classes, twins] random patients of each class."""
         assigned: dict[str, list[str]] = {name: [] for name in names}
         for (label, keys), class_counts in zip(by_class.items(), counts, strict=True):
-            order = _shuffle_patients(keys, seed, "dirichlet", label)
+            order = _shuffle(keys, seed, "dirichlet", label)
             for name, run in _cut_into_runs(order, class_counts, names).items():
                 assigned[name] += run
         return assigned
@@ -135,8 +135,7 @@ class Quantity(PatientSplit):
         _check_patient_count(patients, names, self.min_patients)
         weights = np.arange(1, len(names) + 1, dtype=np.float64) ** -self.skew
         counts = _apportion_patients(len(patients), weights, self.min_patients)
-        permutation = make_generator(seed, "split", "quantity").permutation(len(names))
-        by_size = [names[i] for i in permutation]
+        by_size = _shuffle(names, seed, "quantity")
         return _cut_into_runs(_interleave_classes(patients, seed, "quantity"), counts, by_size)
 
 
@@ -172,10 +171,9 @@ class OneClass(PatientSplit):
         assigned: dict[str, list[str]] = {}
         for i, (label, keys) in enumerate(by_class.items()):
             class_twins = names[i :: len(by_class)]
-            _check_patient_count({key: patients[key] for key in keys}, class_twins, 1)
-            order = _shuffle_patients(keys, seed, "one_class", label)
-            counts = _apportion_patients(len(keys), np.ones(len(class_twins)), 1)
-            assigned |= _cut_into_runs(order, counts, class_twins)
+            _check_patient_count(keys, class_twins, 1)
+            order = _shuffle(keys, seed, "one_class", label)
+            assigned |= _cut_evenly(order, class_twins)
         return assigned
 
 
@@ -224,8 +222,7 @@ class ByScanner(PatientSplit):
             members = {key: patients[key] for key in patients if patient_group[key] == group}
             _check_patient_count(members, names, 1, f" from {group}")
             order = _interleave_classes(members, seed, "scanner", group)
-            counts = _apportion_patients(len(members), np.ones(len(names)), 1)
-            assigned |= _cut_into_runs(order, counts, names)
+            assigned |= _cut_evenly(order, names)
         return assigned
 
     def group_by_scanner(self, patients: Patients) -> dict[str, tuple[str, list[Sample]]]:
@@ -366,10 +363,9 @@ def split_into_shards(
     test_samples = _collect_samples(patients, common_test, rank)
     shards = {}
     for twin in twins:
-        held_out = _draw_validation_patients(
-            {key: rest[key] for key in assigned[twin]}, validation, seed, twin
-        )
-        train = _collect_samples(rest, set(assigned[twin]) - set(held_out), rank)
+        own = {key: rest[key] for key in assigned[twin]}
+        held_out = _draw_validation_patients(own, validation, seed, twin)
+        train = _collect_samples(rest, own.keys() - set(held_out), rank)
         shards[twin] = Shard(
             train,
             _collect_samples(rest, held_out, rank),
@@ -407,12 +403,11 @@ def _share_test_patients(
     for key in test_patients:
         stratum = strata[key]
         sites = [site for site in sorted(assigned) if sizes[site][stratum]] or sorted(assigned)
-        site = max(
-            sites,
-            key=lambda name: (
-                lacking[name].get(stratum, 0.0) + 0.5 * min(1.0, sum(lacking[name].values()))
-            ),
-        )
+        need = {
+            site: lacking[site].get(stratum, 0.0) + 0.5 * min(1.0, sum(lacking[site].values()))
+            for site in sites
+        }
+        site = max(sites, key=need.__getitem__)
         lacking[site][stratum] = lacking[site].get(stratum, 0.0) - 1
         shared[site].append(key)
     return shared
@@ -491,10 +486,6 @@ def _draw_validation_patients(
 def _check_shards(
     shards: Mapping[str, Shard], catalogue: Catalogue, patients: Mapping[str, int]
 ) -> None:
-    fix = (
-        "use more data or fewer twins, lower test or validation, or soften the split (alpha, skew,"
-        " min_patients)"
-    )
     for twin, shard in shards.items():
         if len(shard.train) < MIN_TRAINING_IMAGES:
             problem = (
@@ -502,15 +493,17 @@ def _check_shards(
                 f" {format_count(patients[twin], 'patient')}; at least {MIN_TRAINING_IMAGES} are"
                 " needed"
             )
+            fix = (
+                "use more data or fewer twins, lower test or validation, or soften the split"
+                " (alpha, skew, min_patients)"
+            )
             raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
     present = {sample.label for sample in catalogue.samples}
     test = next(iter(shards.values())).test if shards else ()
     train = [sample for shard in shards.values() for sample in shard.train]
     for part, samples in (("test", test), ("training", train)):
-        missing = sorted(
-            catalogue.classes[label] for label in present - {sample.label for sample in samples}
-        )
-        if missing:
+        absent = present - {sample.label for sample in samples}
+        if missing := sorted(catalogue.classes[label] for label in absent):
             problem = f"the {part} images lack class {', '.join(missing)}: too few patients have it"
             raise DataError(
                 codes.TOO_FEW_PATIENTS,
@@ -553,7 +546,7 @@ def _check_assignment(
 
 
 def _check_patient_count(
-    patients: Patients, names: Sequence[str], min_patients: int, origin: str = ""
+    patients: Collection[str], names: Sequence[str], min_patients: int, origin: str = ""
 ) -> None:
     if len(patients) < min_patients * len(names):
         problem = (
@@ -596,7 +589,7 @@ def _group_by_class(patients: Patients) -> dict[int, list[str]]:
     return dict(sorted(by_class.items()))
 
 
-def _shuffle_patients(keys: Sequence[str], seed: int, *purpose: str | int) -> list[str]:
+def _shuffle(keys: Sequence[str], seed: int, *purpose: str | int) -> list[str]:
     return [keys[i] for i in make_generator(seed, "split", *purpose).permutation(len(keys))]
 
 
@@ -604,7 +597,7 @@ def _interleave_classes(patients: Patients, seed: int, *purpose: str) -> list[st
     """Return the patients in a random order in which every class is spread evenly."""
     positions = []
     for label, keys in _group_by_class(patients).items():
-        order = _shuffle_patients(keys, seed, *purpose, label)
+        order = _shuffle(keys, seed, *purpose, label)
         # else every run would begin with the first class
         start = make_generator(seed, "split", *purpose, label, "start").random()
         positions += [((i + start) / len(order), label, key) for i, key in enumerate(order)]
@@ -624,6 +617,11 @@ def _apportion_patients(count: int, weights: npt.NDArray[np.float64], min_share:
         shares[shares.argmax()] -= 1
         shares[shares.argmin()] += 1
     return [int(share) for share in shares]
+
+
+def _cut_evenly(order: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
+    """Cut `order` into one run per name, of the same length (+-1)."""
+    return _cut_into_runs(order, _apportion_patients(len(order), np.ones(len(names)), 1), names)
 
 
 def _cut_into_runs(

@@ -280,11 +280,8 @@ def kernel_integral(kernel: KernelCurve, geometry: Geometry = TYPICAL_GEOMETRY) 
     It is 2 * integral of f^2 A(f)^2 sinc(f d)^4 up to the Nyquist frequency.
     """
     f = np.linspace(0, geometry.nyquist, 2001)
-    integrand = (
-        f**2
-        * interpolate_apodisation(kernel, f, geometry) ** 2
-        * np.sinc(f * geometry.sample_mm) ** 4
-    )
+    apodisation = interpolate_apodisation(kernel, f, geometry)
+    integrand = f**2 * apodisation**2 * np.sinc(f * geometry.sample_mm) ** 4
     return 2 * float(np.trapezoid(integrand, f))
 
 
@@ -315,11 +312,8 @@ def compute_nps(
     kernel: KernelCurve, frequency: Spectrum, geometry: Geometry = TYPICAL_GEOMETRY
 ) -> Spectrum:
     """Return the noise power at `frequency` (1/mm) in arbitrary units, before aliasing."""
-    power: Spectrum = (
-        frequency
-        * interpolate_apodisation(kernel, frequency, geometry) ** 2
-        * np.sinc(frequency * geometry.sample_mm) ** 4
-    )
+    apodisation = interpolate_apodisation(kernel, frequency, geometry)
+    power: Spectrum = frequency * apodisation**2 * np.sinc(frequency * geometry.sample_mm) ** 4
     return power
 
 
@@ -403,12 +397,8 @@ def _make_noise_filter(
     power = np.zeros((side, side // 2 + 1))
     for row in range(-3, 4):
         for column in range(-3, 4):
-            power += np.interp(
-                np.hypot(down[:, None] + row / pixel_mm, right[None] + column / pixel_mm),
-                f,
-                radial,
-                right=0.0,
-            )
+            aliased = np.hypot(down[:, None] + row / pixel_mm, right[None] + column / pixel_mm)
+            power += np.interp(aliased, f, radial, right=0.0)
     power[0, 0] = 0
     multiplicity = np.full(side // 2 + 1, 2.0)  # rfft2 keeps one of each conjugate pair
     multiplicity[0] = 1.0

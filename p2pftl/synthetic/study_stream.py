@@ -182,9 +182,7 @@ class StudyArchive:
         self.patients = {
             patient.key: patient
             for part in LEARNING_PARTS
-            for patient in _list_patients(
-                source, getattr(shard, part), self.initial_cohorts[part], part
-            )
+            for patient in _list_patients(source, getattr(shard, part), cohorts[part], part)
         }
         initial = _draw_initial_patients(
             self.patients.values(), arrivals.start if arrivals else 1.0, seed, name
@@ -237,9 +235,8 @@ class StudyArchive:
         self.next_arrival = self._draw_next_arrival(t)
         if not scanner_works:
             return StudyArrival(t)
-        patient = self.patients[
-            self._patient_queue.next(self._draw_class(class_shares or {}, number))
-        ]
+        label = self._draw_class(class_shares or {}, number)
+        patient = self.patients[self._patient_queue.next(label)]
         study = AcquiredStudy(number, t, scanner or self.usual_scanner, condition)
         self.studies[patient.key].append(study)
         self.arrival_count += 1

@@ -26,6 +26,7 @@ _OTHER_QUANTITIES = frozenset(
 # GE's workstations write Houndsfield.
 _HU = re.compile(r"|HU|HOUND?S?FIELD(UNITS?)?(HU)?|CT(NUMBER|VALUE)S?")
 _UNSPECIFIED = ("US", "UNSPECIFIED")
+_NO_AGENT = ("", "NO", "NONE", "N/A")
 _TRAILING_BYTES = Reason(
     codes.FRAME_COUNT_MISMATCH, "have bytes after their pixels, which are ignored"
 )
@@ -116,12 +117,7 @@ class HeaderParser:
 
     def _names_contrast_agent(self) -> bool:
         agent = self._text("ContrastBolusAgent").upper()
-        return self._text("ContrastBolusAgentAdministered") == "YES" or agent not in (
-            "",
-            "NO",
-            "NONE",
-            "N/A",
-        )
+        return self._text("ContrastBolusAgentAdministered") == "YES" or agent not in _NO_AGENT
 
     def _parse_size(self, frames: int) -> tuple[int, int]:
         """Return (rows, columns) of a single grey image."""
@@ -137,20 +133,15 @@ class HeaderParser:
                 f"Rows x Columns (0028,0010/0011) is {rows} x {columns}; allowed: 16..{SIDE_CAP}"
                 " each",
             )
-        if (self._numbers("NumberOfFrames", 1) if self._text("NumberOfFrames") else (1,)) != (
-            frames,
-        ):
+        declared = self._numbers("NumberOfFrames", 1) if self._text("NumberOfFrames") else (1,)
+        if declared != (frames,):
             self._refuse(
                 codes.FRAME_COUNT_MISMATCH,
                 "NumberOfFrames (0028,0008) is not the number of slices that the header describes",
                 "export it again, as enhanced CT or with one file per slice",
             )
-        if self._integer("SamplesPerPixel") not in (None, 1) or self._text(
-            "PhotometricInterpretation"
-        ) not in (
-            "MONOCHROME1",
-            "MONOCHROME2",
-        ):
+        is_grey = self._text("PhotometricInterpretation") in ("MONOCHROME1", "MONOCHROME2")
+        if not is_grey or self._integer("SamplesPerPixel") not in (None, 1):
             self._refuse(
                 codes.NOT_MONOCHROME,
                 "pixels are not one grey value (0028,0002/0004); allowed: MONOCHROME1, MONOCHROME2",
@@ -159,17 +150,9 @@ class HeaderParser:
 
     def _parse_bits(self) -> tuple[int, bool]:
         """Return (bits stored, whether values are signed)."""
-        allocated, stored, high, signed = (
-            self._integer(tag)
-            for tag in ("BitsAllocated", "BitsStored", "HighBit", "PixelRepresentation")
-        )
-        if (
-            allocated != 16
-            or stored is None
-            or not 8 <= stored <= 16
-            or high not in (None, stored - 1)
-            or signed not in (0, 1)
-        ):
+        stored, signed = self._integer("BitsStored") or 0, self._integer("PixelRepresentation")
+        fits = self._integer("BitsAllocated") == 16 and 8 <= stored <= 16
+        if not fits or self._integer("HighBit") not in (None, stored - 1) or signed not in (0, 1):
             self._refuse(
                 codes.UNSUPPORTED_BIT_LAYOUT,
                 "bit layout (0028,0100..0103) is not that of CT; allowed: 16 allocated, 8..16"
@@ -191,13 +174,9 @@ class HeaderParser:
                 "RescaleType (0028,1054) is not HU, or the image is a map of multi-energy CT",
                 "use the original CT series, or set broken: skip",
             )
-        slope, intercept = self._numbers("RescaleSlope", 1), self._numbers("RescaleIntercept", 1)
-        if (
-            not slope
-            or not intercept
-            or not 1e-6 <= abs(slope[0]) <= 1e3
-            or abs(intercept[0]) > 1e5
-        ):
+        slope = self._numbers("RescaleSlope", 1, -1e3, 1e3)
+        intercept = self._numbers("RescaleIntercept", 1, -1e5, 1e5)
+        if not slope or not intercept or abs(slope[0]) < 1e-6:
             self._refuse(
                 codes.INVALID_RESCALE,
                 "RescaleSlope or RescaleIntercept (0028,1053/1052) is not a usable number; usual: 1"

@@ -155,7 +155,8 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
         stream = get_frame(data, header.frame, number_of_frames=header.frames)
     # checked before decoding, which allocates memory for the size in the stream; RLE has none
     claimed = None if header.transfer_syntax == _RLE else read_stream_size(stream)
-    if claimed not in (None, (header.rows, header.columns)):
+    shape = header.rows, header.columns
+    if claimed not in (None, shape):
         raise DataError(
             codes.INVALID_COMPRESSED_DATA,
             "the compressed pixels have another image size than the header",
@@ -177,11 +178,7 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
     with suppress(Exception):
         decoder = get_decoder(header.transfer_syntax)
         pixels, _ = decoder.as_array(encapsulate([stream]), raw=True, index=0, **layout)
-    if (
-        pixels is None
-        or pixels.shape != (header.rows, header.columns)
-        or pixels.dtype.kind not in "iu"
-    ):
+    if pixels is None or pixels.shape != shape or pixels.dtype.kind not in "iu":
         raise DataError(
             codes.DAMAGED_PIXEL_DATA,
             "the compressed pixels are damaged",

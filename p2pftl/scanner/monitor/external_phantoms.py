@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -41,33 +41,16 @@ from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 Pixels = npt.NDArray[np.float32]
+Values = TypeVar("Values")
 
 
 @dataclass(frozen=True)
-class PhantomImage:
-    """A measured image of a phantom.
-
-    Attributes:
-        file_number: number of its file, from 1
-        measured: result of `measure_phantom_slice`
-    """
+class _Slice(Generic[Values]):
+    """A slice of file `file_number`, from 1, with the values measured in it."""
 
     file_number: int
     acquisition: AcquisitionParameters
-    measured: MeasuredSlice
-
-
-@dataclass(frozen=True)
-class PatientSlice:
-    """A measured slice of a patient.
-
-    Attributes:
-        file_number: number of its file, from 1
-    """
-
-    file_number: int
-    acquisition: AcquisitionParameters
-    surrogate_values: SurrogateReading
+    values: Values
 
 
 @dataclass(frozen=True)
@@ -129,9 +112,6 @@ class SurrogateCheck:
     reasons: tuple[str, ...]
 
 
-MeasuredImage = TypeVar("MeasuredImage", "PhantomImage", "PatientSlice")
-
-
 def check_phantom_files(
     places: Sequence[Path],
     policy: QaPolicy | None = None,
@@ -151,15 +131,9 @@ def check_phantom_files(
     """
     images, refused = _measure_files(places, _measure_phantom, "water phantom", site)
     policy = policy or QaPolicy()
-    groups: dict[tuple[str, str], list[PhantomImage]] = {}
-    for image in images:
-        device = image.acquisition.device
-        title = describe_model(device.vendor, device.model)
-        groups.setdefault((device.key, title), []).append(image)
-    titles = _make_unique_titles([(title, group) for (_, title), group in groups.items()])
     checks: dict[str, list[PhantomCheck]] = {}
     left_out, rules = Counter[str](), []
-    for title, group in titles.items():
+    for title, group in _group_by_scanner(images).items():
         device = group[0].acquisition.device
         names = (scanner, device.model, device.vendor)
         scans, reasons = _combine_studies(group)
@@ -185,15 +159,9 @@ def check_patient_slices(
     errors are those of `check_phantom_files`.
     """
     slices, refused = _measure_files(places, _measure_patient, "slice of the trunk")
-    groups: dict[tuple[str, str], list[PatientSlice]] = {}
-    for patient_slice in slices:
-        device = patient_slice.acquisition.device
-        title = describe_model(device.vendor, device.model)
-        groups.setdefault((device.key, title), []).append(patient_slice)
-    titles = _make_unique_titles([(title, group) for (_, title), group in groups.items()])
     checks = {}
-    for title, group in titles.items():
-        readings = [patient_slice.surrogate_values for patient_slice in group]
+    for title, group in _group_by_scanner(slices).items():
+        readings = [patient_slice.values for patient_slice in group]
         status, reasons = surrogates.judge_surrogates(readings)
         medians = SurrogateReading(
             air=surrogates.compute_surrogate_median(readings, "air"),
@@ -204,23 +172,26 @@ def check_patient_slices(
     return checks, refused
 
 
-def _make_unique_titles(
-    groups: Sequence[tuple[str, list[MeasuredImage]]],
-) -> dict[str, list[MeasuredImage]]:
-    """Return title -> images; a title that occurs twice gets the number of its first file."""
-    titles = [title for title, _ in groups]
+def _group_by_scanner(slices: Sequence[_Slice[Values]]) -> dict[str, list[_Slice[Values]]]:
+    """Return title -> slices; a title that occurs twice gets the number of its first file."""
+    groups: dict[tuple[str, str], list[_Slice[Values]]] = {}
+    for image in slices:
+        device = image.acquisition.device
+        title = describe_model(device.vendor, device.model)
+        groups.setdefault((device.key, title), []).append(image)
+    counts = Counter(title for _, title in groups)
     return {
-        f"{title} (from file {images[0].file_number})" if titles.count(title) > 1 else title: images
-        for title, images in groups
+        f"{title} (from file {group[0].file_number})" if counts[title] > 1 else title: group
+        for (_, title), group in groups.items()
     }
 
 
 def _measure_files(
     places: Sequence[Path],
-    measure: Callable[[int, Pixels, float, AcquisitionParameters], MeasuredImage],
+    measure: Callable[[int, Pixels, float, AcquisitionParameters], _Slice[Values]],
     what: str,
     site: SitePhantomRule = NO_SITE_RULE,
-) -> tuple[list[MeasuredImage], Mapping[str, Sequence[Path]]]:
+) -> tuple[list[_Slice[Values]], Mapping[str, Sequence[Path]]]:
     """Measure each image in files and folders once.
 
     Return the images, and error code -> the files that could not be used.
@@ -249,12 +220,15 @@ def _measure_files(
             fix=f"give DICOM files of a {what}, or their folder",
         )
     salt = Salt(secrets.token_bytes(32))
-    images: list[MeasuredImage] = []
+    images: list[_Slice[Values]] = []
     refused: dict[str, list[Path]] = {}
     instances: set[str] = set()
     for number, file in enumerate(files, 1):
+        where = f"file {number}"
         try:
-            slices = _measure_file(file, f"file {number}", salt, site, partial(measure, number))
+            with open_dicom_file(file, where) as stream:
+                frames = headers.read_frames(stream, where, salt, site)
+                slices = measure_frames(stream, where, frames, partial(measure, number))
         except DataError as problem:
             if len(files) == 1:
                 raise
@@ -273,28 +247,15 @@ def _measure_files(
     return images, refused
 
 
-def _measure_file(
-    file: Path,
-    where: str,
-    salt: Salt,
-    site: SitePhantomRule,
-    measure: Callable[[Pixels, float, AcquisitionParameters], MeasuredImage],
-) -> list[MeasuredImage]:
-    with open_dicom_file(file, where) as stream:
-        return measure_frames(
-            stream, where, headers.read_frames(stream, where, salt, site), measure
-        )
-
-
 def _measure_phantom(
     number: int, hu: Pixels, pixel_mm: float, acquisition: AcquisitionParameters
-) -> PhantomImage:
-    return PhantomImage(number, acquisition, measure_phantom_slice(hu, pixel_mm, acquisition))
+) -> _Slice[MeasuredSlice]:
+    return _Slice(number, acquisition, measure_phantom_slice(hu, pixel_mm, acquisition))
 
 
 def _measure_patient(
     number: int, hu: Pixels, pixel_mm: float, acquisition: AcquisitionParameters
-) -> PatientSlice:
+) -> _Slice[SurrogateReading]:
     if acquisition.phantom:
         raise DataError(
             codes.NOT_A_CT_SLICE,
@@ -302,14 +263,16 @@ def _measure_patient(
             where=f"file {number}",
             fix="leave --patients out",
         )
-    return PatientSlice(number, acquisition, surrogates.measure_surrogates(hu, pixel_mm))
+    return _Slice(number, acquisition, surrogates.measure_surrogates(hu, pixel_mm))
 
 
-def _combine_studies(images: Sequence[PhantomImage]) -> tuple[list[PhantomScan], list[str]]:
+def _combine_studies(
+    images: Sequence[_Slice[MeasuredSlice]],
+) -> tuple[list[PhantomScan], list[str]]:
     """Return the scans of one scanner in order of time, and the reason for each image left out."""
     studies: dict[str, list[MeasuredSlice]] = {}
     for image in images:
-        studies.setdefault(image.acquisition.study, []).append(image.measured)
+        studies.setdefault(image.acquisition.study, []).append(image.values)
     results = [combine_phantom_slices(study) for study in studies.values()]
     scans = [scan for found, _ in results for scan in found]
     scans.sort(key=lambda scan: (scan.t is None, scan.t or 0.0, scan.protocol.label))

@@ -17,7 +17,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from p2pftl import codes
@@ -53,6 +52,9 @@ FILE_GONE = "gone"  # the file was deleted before it was read
 NOT_DICOM = "other"  # not DICOM, and its name does not suggest it
 # the state shows these of the newest exam, not of the newest series
 _EXAM_PATHS = ("config.ctdi_mGy", "config.ctdi_phantom")
+# fields of `DeviceRecord` that the state shows below sync
+_COUNTS = ("images", "studies", "phantoms", "duplicates", "gaps")
+_LATEST = ("last_header", "last_rdsr", "lag_s", "missing")
 
 
 @dataclass(frozen=True)
@@ -102,12 +104,7 @@ class DicomIngest:
     def __enter__(self) -> DicomIngest:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.store.close()
 
     def log_path(self, name: str) -> Path:
@@ -390,18 +387,7 @@ class DicomIngest:
         return measured, derived
 
     def _record_counts(self, device: DeviceRecord, now: float) -> None:
-        names = (
-            "images",
-            "studies",
-            "phantoms",
-            "duplicates",
-            "gaps",
-            "last_header",
-            "last_rdsr",
-            "lag_s",
-            "missing",
-        )
-        values = {f"sync.{name}": getattr(device, name) for name in names}
+        values = {f"sync.{name}": getattr(device, name) for name in _COUNTS + _LATEST}
         if values != device.recorded_counts:
             self.store.queue_fact(device, "observed", now, "log", {"values": values})
             device.recorded_counts = values

@@ -176,8 +176,7 @@ class IngestStore:
 
     def __init__(self, folder: Path) -> None:
         self._where = folder.name
-        path = folder / STORE_FILE
-        self._db = self._open(folder, path)
+        self._db = self._open(folder)
         self.salt = Salt(bytes(self._select_value("SELECT value FROM meta WHERE name = 'key'")))
         self.device_records: dict[str, DeviceRecord] = {}
         for (body,) in self._execute("SELECT body FROM devices ORDER BY name"):
@@ -188,8 +187,10 @@ class IngestStore:
             self.device_records[device.name] = device
         self._changed: set[str] = set()
 
-    def _open(self, folder: Path, path: Path) -> sqlite3.Connection:
-        problem: Exception
+    def _open(self, folder: Path) -> sqlite3.Connection:
+        path, where = folder / STORE_FILE, self._where
+        move = "choose another --out"
+        restart = f"{move}; all files are then read again"
         try:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))
@@ -207,44 +208,23 @@ class IngestStore:
                 )
             stored_format = db.execute("SELECT value FROM meta WHERE name = 'format'").fetchone()
         except sqlite3.OperationalError as failure:
-            problem = UsageError(
-                codes.FOLDER_LOCKED,
-                "another process uses this folder",
-                where=self._where,
-                fix="stop it, or choose another --out",
-            )
-            if "locked" not in str(failure):
-                problem = UsageError(
-                    codes.OUTPUT_NOT_WRITABLE,
-                    "the folder cannot be written",
-                    where=self._where,
-                    fix="choose another --out",
-                )
+            if "locked" in str(failure):
+                problem = "another process uses this folder"
+                fix = "stop it, or choose another --out"
+                raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix=fix) from None
+            problem = "the folder cannot be written"
+            raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=where, fix=move) from None
         except sqlite3.DatabaseError:
-            problem = CheckpointError(
-                codes.DAMAGED_STATE,
-                f"{STORE_FILE} is damaged",
-                where=self._where,
-                fix="choose another --out; all files are then read again",
-            )
+            problem = f"{STORE_FILE} is damaged"
+            raise CheckpointError(codes.DAMAGED_STATE, problem, where=where, fix=restart) from None
         except OSError as failure:
-            problem = UsageError(
-                codes.OUTPUT_NOT_WRITABLE,
-                f"the folder cannot be written (errno {failure.errno})",
-                where=self._where,
-                fix="choose another --out",
-            )
-        else:
-            if stored_format and bytes(stored_format[0]) == STORE_FORMAT:
-                return db
-            db.close()
-            problem = CheckpointError(
-                codes.INCOMPATIBLE_VERSION,
-                f"{STORE_FILE} was written by another version of p2pftl",
-                where=self._where,
-                fix="choose another --out; all files are then read again",
-            )
-        raise problem from None
+            problem = f"the folder cannot be written (errno {failure.errno})"
+            raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=where, fix=move) from None
+        if stored_format and bytes(stored_format[0]) == STORE_FORMAT:
+            return db
+        db.close()
+        problem = f"{STORE_FILE} was written by another version of p2pftl"
+        raise CheckpointError(codes.INCOMPATIBLE_VERSION, problem, where=where, fix=restart)
 
     # ------------------------------------------------------------------ images and files
 
@@ -256,12 +236,8 @@ class IngestStore:
         return self._select_value("SELECT 1 FROM seen WHERE key = ?", key) is not None
 
     def count_outcome(self, outcome: str, by: int = 1) -> None:
-        self._execute(
-            "INSERT INTO tally VALUES (?, ?) ON CONFLICT (outcome) DO UPDATE SET n = n +"
-            " excluded.n",
-            outcome,
-            by,
-        )
+        upsert = "ON CONFLICT (outcome) DO UPDATE SET n = n + excluded.n"
+        self._execute(f"INSERT INTO tally VALUES (?, ?) {upsert}", outcome, by)
 
     def set_outcome_count(self, outcome: str, count: int) -> None:
         self.count_outcome(outcome, count - self.outcome_counts().get(outcome, 0))
@@ -412,13 +388,8 @@ class IngestStore:
     # ------------------------------------------------------------------ phantoms
 
     def save_reading(self, name: str, study: str, arrived: float, body: Mapping[str, Any]) -> None:
-        self._execute(
-            "INSERT INTO readings (name, study, arrived, body) VALUES (?, ?, ?, ?)",
-            name,
-            study,
-            arrived,
-            json.dumps(body),
-        )
+        query = "INSERT INTO readings (name, study, arrived, body) VALUES (?, ?, ?, ?)"
+        self._execute(query, name, study, arrived, json.dumps(body))
 
     def pending_readings(self) -> list[PendingReading]:
         """Return the phantom images that are not judged yet, in order of arrival."""
@@ -468,11 +439,8 @@ class IngestStore:
             CheckpointError: E509 if the file cannot be written
         """
         for name in sorted(self._changed):
-            self._execute(
-                "INSERT OR REPLACE INTO devices VALUES (?, ?)",
-                name,
-                json.dumps(asdict(self.device_records[name])),
-            )
+            body = json.dumps(asdict(self.device_records[name]))
+            self._execute("INSERT OR REPLACE INTO devices VALUES (?, ?)", name, body)
         self._changed.clear()
         self._execute("COMMIT")
         self._execute("BEGIN IMMEDIATE")

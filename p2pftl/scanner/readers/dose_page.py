@@ -46,9 +46,7 @@ def parse_dose_page(data: Elements, salt: Salt, site: SitePhantomRule) -> DoseRe
         site: rules of the site for phantoms and protocol names
     """
     header = HeaderValues(data)
-    study = salt.hash_text(
-        "study", header.text("StudyInstanceUID") or header.text("SOPInstanceUID")
-    )
+    study = header.hash_study(salt, "SOPInstanceUID")
     rows = [HeaderValues(item) for item in data.items("ExposureDoseSequence")]
     # exposures have no UIDs here; a later page of the study repeats them in the same order
     events = tuple(

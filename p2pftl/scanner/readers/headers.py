@@ -249,15 +249,12 @@ def _parse_values(
     kernel = text.text("ConvolutionKernel").split("\\")[0]
     name, group = find_added_kernel(kernel, site.kernels) or parse_kernel(maker, kernel)
     has_kernel = bool(text.text("ConvolutionKernel"))
-    values["attributes.tube.power_kW"] = _convert_generator_power(
-        maker, values["attributes.tube.power_kW"]
-    )
+    software = text.text("SoftwareVersions").split("\\")[0]
+    power = values["attributes.tube.power_kW"]
     return values | {
         "config.kernel": name if has_kernel else None,
         "config.kernel_group": group if has_kernel else None,
-        "config.software": clean_software_version(
-            maker, text.text("SoftwareVersions").split("\\")[0], salt
-        ),
+        "config.software": clean_software_version(maker, software, salt),
         "config.filter": clean_beam_filter(text.text("FilterType")),
         "config.modulation": clean_modulation(text.text("ExposureModulationType")),
         "config.focal_mm": list(focal) if focal else None,
@@ -269,6 +266,7 @@ def _parse_values(
         "config.size": text.elements.unpack("Columns", "H"),
         "calibration.last_any": text.latest_date("DateOfLastCalibration", "TimeOfLastCalibration"),
         "calibration.last_detector": text.latest_date("DateOfLastDetectorCalibration"),
+        "attributes.tube.power_kW": _convert_generator_power(maker, power),
         "attributes.installed": text.latest_date("DateOfInstallation"),
         "attributes.manufactured": text.latest_date("DateOfManufacture"),
     }
@@ -285,9 +283,7 @@ def _parse_acquisition(
         device=identify_device(maker, model, serial, station, salt),
         instance=salt.hash_text("instance", text.text("SOPInstanceUID")),
         series=salt.hash_text("series", text.text("SeriesInstanceUID")),
-        study=salt.hash_text(
-            "study", text.text("StudyInstanceUID") or text.text("SeriesInstanceUID")
-        ),
+        study=text.hash_study(salt, "SeriesInstanceUID"),
         event=salt.hash_text("event", event) if event else None,
         t=text.acquisition_time(),
         z=read_plane(text.elements)[2],
@@ -387,6 +383,10 @@ class HeaderValues:
         allowed = f"{attribute.low:g}..{attribute.high:g} {attribute.unit}".rstrip()
         self.odd_values.append(f"{name} is not within {allowed}")
         return None
+
+    def hash_study(self, salt: Salt, fallback: str) -> str:
+        """Return the keyed hash of the study UID, or of the attribute `fallback` without one."""
+        return salt.hash_text("study", self.text("StudyInstanceUID") or self.text(fallback))
 
     def protocol_name(self, site: SitePhantomRule) -> str:
         """Return ProtocolName without patient data, "" if there is none."""

@@ -2,7 +2,7 @@
 
 Vendors nest the items differently and leave some out, so a value is searched anywhere below the
 container that it belongs to. A value that no scanner can have is left out and named. Of free
-text only the names of protocols and regions are kept, as far as `device.protocol_names` allows.
+text only the names of protocols and regions are kept, as far as `protocol_names` allows.
 """
 
 from __future__ import annotations
@@ -74,16 +74,8 @@ _S = {"s": 1.0, "ms": 1e-3, "min": 60.0}
 _MM = {"mm": 1.0, "cm": 10.0, "m": 1000.0}
 _MGY = {"mGy": 1.0, "uGy": 1e-3, "cGy": 10.0, "Gy": 1000.0}
 _MGYCM = {"mGycm": 1.0, "Gycm": 1000.0, "cGycm": 10.0, "uGycm": 1e-3, "mGymm": 0.1}
-_ONE = {
-    "{ratio}": 1.0,
-    "1": 1.0,
-    "{1}": 1.0,
-    "ratio": 1.0,
-    "{events}": 1.0,
-    "events": 1.0,
-    "nounits": 1.0,
-    "%": 0.01,
-}
+_NO_UNIT = ("{ratio}", "1", "{1}", "ratio", "{events}", "events", "nounits")
+_ONE = dict.fromkeys(_NO_UNIT, 1.0) | {"%": 0.01}
 
 EXPOSURE_TIME = DoseQuantity("113824", "Exposure Time", _S, 1e-3, 600)
 SCANNING_LENGTH = DoseQuantity("113825", "Scanning Length", _MM, 0.05, 5000)
@@ -166,17 +158,14 @@ def parse_dose_report(data: Elements, where: str, salt: Salt, site: SitePhantomR
         raise DataError(
             codes.NOT_A_CT_SLICE, "is not a dose report of CT", where=where, fix="leave it out"
         )
-    study = salt.hash_text(
-        "study", header.text("StudyInstanceUID") or header.text("SOPInstanceUID")
-    )
+    study = header.hash_study(salt, "SOPInstanceUID")
     start = root.find_datetime(_FIRST)
     event_items = [item for item in items if item.code == _EVENT]
+    event_names = _name_events(event_items, f"{study} {start}")
     t = header.acquisition_time() if start is None else start
     events = tuple(
         _parse_irradiation_event(item, salt.hash_text("event", name), study, t)
-        for item, name in zip(
-            event_items, _name_events(event_items, f"{study} {start}"), strict=True
-        )
+        for item, name in zip(event_items, event_names, strict=True)
     )
     expected, total = root.find_number(EVENT_COUNT), root.find_number(TOTAL_DLP)
     names = [item.find_text(_PROTOCOL) for item in event_items]
@@ -268,11 +257,8 @@ class ContentItem:
 
     def __init__(self, data: Elements, context: _ReportContext) -> None:
         self._data, self._context = data, context
-        is_dicom_code = _read_code(data, "ConceptNameCodeSequence", "CodingSchemeDesignator") in (
-            "DCM",
-            "",
-        )
-        self.code = _read_code(data, "ConceptNameCodeSequence") if is_dicom_code else ""
+        scheme = _read_code(data, "ConceptNameCodeSequence", "CodingSchemeDesignator")
+        self.code = _read_code(data, "ConceptNameCodeSequence") if scheme in ("DCM", "") else ""
 
     @cached_property
     def descendants(self) -> list[ContentItem]:
@@ -328,9 +314,8 @@ class ContentItem:
         value = parse_decimal(text)
         if not text or value == 0:
             return None
-        factor = quantity.units.get(
-            re.sub(r"[ .*-]", "", _read_code(values[0], "MeasurementUnitsCodeSequence"))
-        )
+        written_unit = _read_code(values[0], "MeasurementUnitsCodeSequence")
+        factor = quantity.units.get(re.sub(r"[ .*-]", "", written_unit))
         if factor and value and quantity.low <= value * factor <= quantity.high:
             return value * factor
         unit = "" if quantity.units is _ONE else next(iter(quantity.units))
