@@ -96,11 +96,8 @@ class SeriesChoice:
         if self.phase is None:
             return []
         basis = "words in their description" if _read_phase(header) else "ContrastBolusAgent alone"
-        return [
-            Reason(
-                codes.SERIES_SELECTION, f"are taken for phase {self.phase}, guessed from {basis}"
-            )
-        ]
+        guess = f"are taken for phase {self.phase}, guessed from {basis}"
+        return [Reason(codes.SERIES_SELECTION, guess)]
 
     def _check_conditions(self, header: SliceHeader) -> Reason | None:
         kernels = (self.kernel,) if isinstance(self.kernel, str) else self.kernel or ()

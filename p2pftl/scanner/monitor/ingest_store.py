@@ -19,7 +19,7 @@ from typing import Any
 from p2pftl import codes
 from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.scanner.readers.header_text import Salt
-from p2pftl.scanner.readers.irradiation import SeriesSummary, serialize_series
+from p2pftl.scanner.readers.irradiation import SeriesSummary
 from p2pftl.scanner.readers.rdsr import DoseReport
 
 STORE_FILE = "sync.sqlite"
@@ -308,7 +308,7 @@ class IngestStore:
             summary.study,
             series_record.last_arrival,
             series_record.stage,
-            json.dumps(serialize_series(summary)),
+            json.dumps(vars(summary)),
             json.dumps(series_record.image),
         )
         self._execute("INSERT OR REPLACE INTO strips VALUES (?, ?, ?, ?, ?, ?, ?)", *values)

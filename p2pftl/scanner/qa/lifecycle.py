@@ -104,12 +104,11 @@ def record_transition(
         UsageError: E613 for a transition that is not in `LIFECYCLE_TRANSITIONS`
     """
     before = log.state
-    if transition.to not in LIFECYCLE_TRANSITIONS.get(before.lifecycle, frozenset()):
-        raise UsageError(
-            codes.INVALID_OPTIONS,
-            f"a device that is {before.lifecycle} cannot become {transition.to}",
-            fix=_format_allowed_states(before.lifecycle),
-        )
+    allowed = sorted(LIFECYCLE_TRANSITIONS.get(before.lifecycle, ()))
+    if transition.to not in allowed:
+        problem = f"a device that is {before.lifecycle} cannot become {transition.to}"
+        fix = f"allowed: {', '.join(allowed) or 'nothing, it is retired'}"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     log.record("lifecycle", t, source, {"to": transition.to, "reason": transition.reason})
     if transition.to == "quarantined":
         since = before.get("qa.last_pass", before.get("lifecycle.since", 0.0))
@@ -180,8 +179,3 @@ def is_quarantined(state: DeviceState, t: float) -> bool:
         window["since"] <= t and (window["until"] is None or t < window["until"])
         for window in state.quarantine
     )
-
-
-def _format_allowed_states(current: str) -> str:
-    allowed = ", ".join(sorted(LIFECYCLE_TRANSITIONS.get(current, frozenset())))
-    return f"allowed: {allowed or 'nothing, it is retired'}"

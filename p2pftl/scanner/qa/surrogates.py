@@ -130,9 +130,8 @@ def _measure_aorta(
         left + width // 2 - width // 20 : left + int(0.72 * width),
     ] = True
     reach = ndimage.distance_transform_edt(soft & window) * pixel_mm
-    labels, count = ndimage.label(
-        ndimage.binary_opening(soft & window, iterations=max(1, round(4 / pixel_mm)))
-    )
+    opened = ndimage.binary_opening(soft & window, iterations=max(1, round(4 / pixel_mm)))
+    labels, count = ndimage.label(opened)
     best: tuple[float, float] | None = None
     for number in range(1, count + 1):
         part = labels == number
@@ -140,12 +139,8 @@ def _measure_aorta(
         area = float(part.sum()) * pixel_mm**2
         fill = _compute_roundness(area, mm)
         inner = image[part & (reach > 3)]
-        if (
-            AORTA_MM[0] <= mm <= AORTA_MM[1]
-            and fill < 1.6
-            and len(inner) >= 30
-            and (best is None or fill < best[0])
-        ):
+        is_aorta = AORTA_MM[0] <= mm <= AORTA_MM[1] and fill < 1.6 and len(inner) >= 30
+        if is_aorta and (best is None or fill < best[0]):
             best = (fill, float(np.median(inner)))
     return best[1] if best else None
 

@@ -39,19 +39,6 @@ def record_phantom(
     verdict = qa.judge_phantom(reading, baseline, charts, policy)
     if verdict.alarms and scan_repeat is not None:
         verdict = qa.judge_phantom(reading, baseline, charts, policy, scan_repeat())
-    _record_verdict(log, reading, verdict, t, policy, expected, source)
-    return verdict
-
-
-def _record_verdict(
-    log: DeviceLog,
-    reading: PhantomReading,
-    verdict: QaVerdict,
-    t: float,
-    policy: QaPolicy,
-    expected: float | None,
-    source: str,
-) -> None:
     log.record("qa", t, source, {"values": qa.build_qa_values(reading, verdict, t, expected)})
     values = {"sync.last_qa": t}
     if expected is not None:
@@ -61,6 +48,7 @@ def _record_verdict(
     if transition:
         transition_source = "sim" if source == "sim" else "log"
         lifecycle.record_transition(log, t, transition, source=transition_source)
+    return verdict
 
 
 def record_overdue_phantom(

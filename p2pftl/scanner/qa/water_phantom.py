@@ -284,20 +284,13 @@ def _measure_noise_frequency(image: Pixels, position: PhantomPosition, pixel_mm:
         for right in steps:
             if math.hypot(abs(down) + side / 2, abs(right) + side / 2) > reach:
                 continue
-            top, left = (
-                round(position.row + down - side / 2),
-                round(position.column + right - side / 2),
-            )
+            top = round(position.row + down - side / 2)
+            left = round(position.column + right - side / 2)
             patch = image[top : top + side, left : left + side]
             if patch.shape != power.shape:
                 continue
-            flat = (
-                patch
-                - patch.mean()
-                - y * (patch * y).sum() / (y * y).sum()
-                - x * (patch * x).sum() / (x * x).sum()
-            )
-            power += np.abs(np.fft.fft2(flat)) ** 2
+            y_trend, x_trend = (axis * (patch * axis).sum() / (axis**2).sum() for axis in (y, x))
+            power += np.abs(np.fft.fft2(patch - patch.mean() - y_trend - x_trend)) ** 2
     line = np.fft.fftfreq(side)
     ring = np.rint(np.hypot(line[:, None], line[None]) * side).astype(np.int64).ravel()
     total, count = np.bincount(ring, power.ravel()), np.bincount(ring)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Literal
 
 from p2pftl.scanner.readers.headers import AcquisitionParameters
 
@@ -255,7 +255,7 @@ def estimate_irradiations(series_summaries: Iterable[SeriesSummary]) -> list[Irr
     """
     groups: list[list[SeriesSummary]] = []
     original = [summary for summary in series_summaries if summary.original]
-    original.sort(key=lambda s: (_make_time_sort_key(s.t0), s.z0 or 0.0, s.content_key))
+    original.sort(key=lambda s: (s.t0 is None, s.t0 or 0.0, s.z0 or 0.0, s.content_key))
     for summary in original:
         for group in groups:
             if any(is_same_irradiation(summary, member) for member in group):
@@ -288,7 +288,7 @@ def _merge_series(group: Sequence[SeriesSummary]) -> IrradiationEvent:
     return IrradiationEvent(
         key=longest.series,
         study=longest.study,
-        t=min((s.t0 for s in group if s.t0 is not None), default=None),
+        t=_find_minimum(*(s.t0 for s in group)),
         source="header",
         seconds=next((s.seconds for s in (longest, *group) if s.seconds is not None), None),
         loads=(TubeLoad(longest.kvp, longest.mean("ma"), longest.rotation_s),),
@@ -304,18 +304,9 @@ def _merge_series(group: Sequence[SeriesSummary]) -> IrradiationEvent:
     )
 
 
-def _make_time_sort_key(t: float | None) -> tuple[bool, float]:
-    return (t is None, t or 0.0)
-
-
 def _find_minimum(*values: float | None) -> float | None:
     return min((value for value in values if value is not None), default=None)
 
 
 def _find_maximum(*values: float | None) -> float | None:
     return max((value for value in values if value is not None), default=None)
-
-
-def serialize_series(series_summary: SeriesSummary) -> dict[str, Any]:
-    """Return JSON values from which `SeriesSummary(**values)` restores the summary."""
-    return dict(vars(series_summary))

@@ -17,7 +17,7 @@ import numpy.typing as npt
 from p2pftl.rng import make_generator
 from p2pftl.synthetic.anatomy.build import PatientBuild
 from p2pftl.synthetic.anatomy.outlines import outline_organs
-from p2pftl.synthetic.anatomy.shapes import Plane
+from p2pftl.synthetic.anatomy.shapes import Plane, find_window
 from p2pftl.synthetic.anatomy.texture import PATCHES, SEPTA, Texture
 
 Pathology = Literal["normal", "ggo", "consolidation", "mixed", "nodule", "emphysema"]
@@ -104,9 +104,8 @@ class Nodule:
         hu, share = lung.hu.copy(), np.zeros_like(lung.hu)
         if abs(lung.z - self.centre[2]) > 1.1 * self.diameter + 2:
             return hu, share
-        near = _select_nearby_pixels(
-            lung, self.centre[0], self.centre[1], 1.2 * self.diameter + 3 * lung.pixel
-        )
+        reach = 1.2 * self.diameter + 3 * lung.pixel
+        near = find_window(len(lung.x), lung.pixel, self.centre[0], self.centre[1], reach)
         distance, core = self._surfaces(lung.x[near], lung.y[near], lung.z)
         value = NODULE_HU[self.kind] * (self.calcium if self.kind == "calcified" else 1.0)
         if self.kind in ("part_solid", "ground_glass"):
@@ -263,11 +262,10 @@ def _draw_opacity(build: PatientBuild, seed: int, pathology: Pathology) -> Opaci
     for i in range(count):
         focus = make_generator(seed, "focus", i)
         size = focus.uniform(*FOCUS_MM[pathology]) * build.scale
-        centres.append(
-            _draw_lung_position(
-                build, focus, level, 0.15, margin=4.0, depth=16.0, rear=1.2, side=side
-            )
+        centre = _draw_lung_position(
+            build, focus, level, 0.15, margin=4.0, depth=16.0, rear=1.2, side=side
         )
+        centres.append(centre)
         axes.append(size * focus.uniform(0.75, 1.3, 3))
     return Opacity(
         centres=np.array(centres, np.float32),
@@ -322,19 +320,6 @@ def _draw_directions(generator: np.random.Generator, count: int) -> npt.NDArray[
     vectors = generator.normal(0, 1, (count, 3))
     vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)
     return vectors.astype(np.float32)
-
-
-def _select_nearby_pixels(lung: LungSlice, x: float, y: float, reach: float) -> tuple[slice, slice]:
-    """Return the rows and columns within `reach` mm of a point."""
-    n = len(lung.x)
-
-    def to_pixel(mm: float) -> int:
-        return max(round(mm / lung.pixel + n / 2), 0)
-
-    return (
-        slice(to_pixel(y - reach), to_pixel(y + reach)),
-        slice(to_pixel(x - reach), to_pixel(x + reach)),
-    )
 
 
 def _sigmoid(value: Any) -> Plane:

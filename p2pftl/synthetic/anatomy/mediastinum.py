@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
@@ -239,6 +240,17 @@ def paint_mediastinum(
         _paint_tube(canvas, build, u, airway, AIRWAY_LUMEN)
 
 
+def _outline_tubes(
+    canvas: Canvas, build: PatientBuild, u: float, tubes: Iterable[TubularOrgan]
+) -> list[Plane]:
+    """Return the signed distances in mm to those of `tubes` that reach level `u`."""
+    return [
+        ellipse_distance(canvas.x, canvas.y, *section, tube.angle)
+        for tube in tubes
+        if (section := tube.cross_section(build, u))
+    ]
+
+
 def _paint_tube(
     canvas: Canvas, build: PatientBuild, u: float, tube: TubularOrgan, hu: float | Plane
 ) -> None:
@@ -254,12 +266,7 @@ def _paint_connective_tissue(canvas: Canvas, tissue: Tissue) -> None:
 
 
 def _paint_arch(canvas: Canvas, build: PatientBuild, u: float, blood: Plane) -> None:
-    parts = []
-    for tube in AORTIC_ARCH:
-        section = tube.cross_section(build, u)
-        if section:
-            parts.append(ellipse_distance(canvas.x, canvas.y, *section, tube.angle))
-    if parts:
+    if parts := _outline_tubes(canvas, build, u, AORTIC_ARCH):
         canvas.paint(parts[0] if len(parts) == 1 else smooth_union(parts[0], parts[1], 5), blood)
 
 
@@ -270,18 +277,11 @@ def _paint_heart(
         return
     canvas.paint(outline + 1.2, EPICARDIAL_FAT + 6 * tissue.grain)
     muscle = outline + 4.5
-    for groove in CORONARY_GROOVES:
-        section = groove.cross_section(build, u)
-        if section:
-            shape = ellipse_distance(canvas.x, canvas.y, *section, groove.angle)
-            muscle = np.maximum(muscle, -shape)
+    for groove in _outline_tubes(canvas, build, u, CORONARY_GROOVES):
+        muscle = np.maximum(muscle, -groove)
     canvas.paint(muscle, MYOCARDIUM + 5 * tissue.grain + 50 * build.enhancement)
-    for chamber in HEART_CHAMBERS:
-        section = chamber.cross_section(build, u)
-        if section:
-            shape = ellipse_distance(canvas.x, canvas.y, *section, chamber.angle)
-            shape = shape + 1.5 * tissue.relief
-            canvas.paint(np.maximum(shape, outline + 8), blood)
+    for chamber in _outline_tubes(canvas, build, u, HEART_CHAMBERS):
+        canvas.paint(np.maximum(chamber + 1.5 * tissue.relief, outline + 8), blood)
     if u < 0.67:  # the great vessels start in the upper part of the heart
         for vessel in (AORTIC_ROOT, SUPERIOR_CAVA, PULMONARY_TRUNK):
             _paint_tube(canvas, build, u, vessel, blood)

@@ -66,15 +66,9 @@ def outline_cavity(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
     s, taper = build.scale, interpolate_levels(u, CAVITY_LEVELS, CAVITY_WIDTH)
     depth = build.chest_depth * interpolate_levels(u, CAVITY_LEVELS, CAVITY_DEPTH)
     chest = superellipse_distance(x, y, 0, 2 * s, build.chest_width * taper, depth, 2.3)
+    cy, a, b = 50 * s * taper * build.aspect, 60 * s * taper, 57 * s * taper * build.aspect
     for side in (-1, 1):
-        gutter = ellipse_distance(
-            x,
-            y,
-            side * 62 * s * taper,
-            50 * s * taper * build.aspect,
-            60 * s * taper,
-            57 * s * taper * build.aspect,
-        )
+        gutter = ellipse_distance(x, y, side * 62 * s * taper, cy, a, b)
         chest = smooth_union(chest, gutter, 14)
     return chest
 

@@ -177,27 +177,15 @@ class SyntheticPatient:
         )
         hu = hu + 0.7 * np.clip(with_wall - lumen, 0, 1) * (BRONCHUS_WALL - hu)
         hu = hu + lumen * (BRONCHUS - hu)
-        return LungSlice(
-            canvas.straight_x,
-            canvas.straight_y,
-            z,
-            self.pixel_mm,
-            parenchyma,
-            hu,
-            lumen,
-            tissue.grain,
-        )
+        x, y = canvas.straight_x, canvas.straight_y
+        return LungSlice(x, y, z, self.pixel_mm, parenchyma, hu, lumen, tissue.grain)
 
     def _render_parenchyma(self, canvas: Canvas, u: float, tissue: Tissue) -> Plane:
         """Return lung tissue without vessels in HU: denser towards the back, with fissures."""
         build, s = self.build, self.build.scale
         back = canvas.straight_y / build.chest_depth
-        hu = (
-            PARENCHYMA
-            + build.inspiration_hu
-            + 26 * back
-            + build.dependent_hu * np.clip(back - 0.5, 0, 1) ** 2 * 4
-        )
+        dependent = build.dependent_hu * np.clip(back - 0.5, 0, 1) ** 2 * 4
+        hu = PARENCHYMA + build.inspiration_hu + 26 * back + dependent
         hu = hu + 22 * tissue.grain + 10 * tissue.patches
         if build.emphysema:
             upper = interpolate_levels(u, (0.2, 0.9), (1, 0.3)) * build.emphysema
@@ -207,12 +195,8 @@ class SyntheticPatient:
         visibility = interpolate_levels(u, (0.12, 0.18, 0.86, 0.92), (0, 1, 1, 0))
         fissure_hu = visibility * 85 * min(1.0, 1.3 / self.pixel_mm)
         for side in (-1, 1):  # the oblique fissures
-            fissure_y = (
-                interpolate_levels(u, (0.15, 0.9), (42, -62)) * s
-                + 3 * side
-                + 0.16 * np.abs(canvas.straight_x)
-                + 3 * tissue.relief
-            )
+            course = interpolate_levels(u, (0.15, 0.9), (42, -62)) * s + 3 * side
+            fissure_y = course + 0.16 * np.abs(canvas.straight_x) + 3 * tissue.relief
             width = max(0.75 * self.pixel_mm, 0.9)
             near = np.exp(-(((canvas.straight_y - fissure_y) / width) ** 2))
             hu = hu + fissure_hu * near * (canvas.x * side > 34 * s)

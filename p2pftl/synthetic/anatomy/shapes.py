@@ -100,6 +100,13 @@ def pixel_centres(n: int, fov_mm: float) -> Plane:
     return centres
 
 
+def find_window(n: int, pixel_mm: float, x: float, y: float, reach: float) -> tuple[slice, slice]:
+    """Return the rows and columns of an image [n, n] within `reach` mm of a point, in mm."""
+    sides = (y - reach, y + reach, x - reach, x + reach)
+    top, bottom, left, right = (max(round(mm / pixel_mm + n / 2), 0) for mm in sides)
+    return slice(top, bottom), slice(left, right)
+
+
 class Canvas:
     """A square axial image, on which tissues are painted one over the other.
 
@@ -135,14 +142,7 @@ class Canvas:
 
     def window(self, cx: float, cy: float, reach: float) -> tuple[slice, slice]:
         """Return the rows and columns within `reach` mm of a point, to paint small organs fast."""
-
-        def to_pixel(mm: float) -> int:
-            return min(max(round(mm / self.pixel + self.n / 2), 0), self.n)
-
-        return (
-            slice(to_pixel(cy - reach), to_pixel(cy + reach)),
-            slice(to_pixel(cx - reach), to_pixel(cx + reach)),
-        )
+        return find_window(self.n, self.pixel, cx, cy, reach)
 
     def paint_within(self, where: tuple[slice, slice], distance: Plane, hu: float | Plane) -> None:
         """Paint a shape inside a window; `distance` and `hu` cover the window only."""
@@ -156,6 +156,5 @@ class Canvas:
         where = self.window(cx, cy, max(a, b) + 6 + self.pixel)
         if self.x[where].size:
             value = hu[where] if isinstance(hu, np.ndarray) else hu
-            self.paint_within(
-                where, ellipse_distance(self.x[where], self.y[where], cx, cy, a, b, angle), value
-            )
+            distance = ellipse_distance(self.x[where], self.y[where], cx, cy, a, b, angle)
+            self.paint_within(where, distance, value)

@@ -23,7 +23,7 @@ Points = npt.NDArray[Any]
 BRANCH_LEVELS, SEED_POINTS = 11, 2048
 # length of a branch as a fraction of the distance to the centre of its points, per level
 BRANCH_REACH = (0.34, 0.34, 0.42, 0.42, 0.42, 0.44, 0.46, 0.5, 0.6, 0.75, 0.95)
-MIN_RADIUS_MM = 0.45
+MIN_RADIUS_MM, BEAD_STEP_MM = 0.45, 0.8
 BRONCHIAL_LEVELS = 6
 # half widths in pixels of the patches in which discs are drawn
 STAMP_HALF_WIDTHS = (1, 2, 3, 5, 8, 13)
@@ -193,24 +193,21 @@ def _halve_groups(groups: Points, centre: Points, branch: Points) -> Points:
 
 
 def _place_beads(
-    tree: Branches, generator: np.random.Generator, step: float = 0.8
+    tree: Branches, generator: np.random.Generator
 ) -> tuple[Points, npt.NDArray[np.int64]]:
-    """Place beads every `step` mm along slightly bent branches.
+    """Place beads every BEAD_STEP_MM along slightly bent branches.
 
     Returns:
         (x, y, z, radius) of the beads in mm, [N, 4], and the level of their branch, [N]
     """
     length = np.linalg.norm(tree.end - tree.start, axis=1)
-    count = np.maximum(2, (length / step).astype(int) + 1)
+    count = np.maximum(2, (length / BEAD_STEP_MM).astype(int) + 1)
     branch = np.repeat(np.arange(len(count)), count)
     index = np.arange(len(branch)) - np.repeat(np.cumsum(count) - count, count)
     along = (index / (count[branch] - 1))[:, None]  # 0 at the start of the branch, 1 at its end
     bend = generator.normal(0, 0.045, tree.start.shape) * length[:, None]
-    position = (
-        tree.start[branch]
-        + (tree.end - tree.start)[branch] * along
-        + bend[branch] * (4 * along * (1 - along))
-    )
+    straight = tree.start[branch] + (tree.end - tree.start)[branch] * along
+    position = straight + bend[branch] * (4 * along * (1 - along))
     radius = tree.radius[branch, None] * (1 - 0.18 * along)
     return np.concatenate([position, radius], 1), tree.level[branch]
 

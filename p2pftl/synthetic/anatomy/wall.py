@@ -95,11 +95,8 @@ def _paint_muscles(
 ) -> None:
     x, y, s = canvas.x, canvas.y, build.scale
     depth = np.clip(canvas.straight_y / build.chest_depth, -0.5, 1)
-    thickness = (
-        10
-        + build.muscle_mm * (0.7 + 0.5 * depth)
-        + 6 * np.abs(canvas.straight_x) / build.chest_width
-    )
+    lateral = 6 * np.abs(canvas.straight_x) / build.chest_width
+    thickness = 10 + build.muscle_mm * (0.7 + 0.5 * depth) + lateral
     muscle = inner - thickness
     for side in (-1, 1):
         cy = build.spine_y + 40 * s
