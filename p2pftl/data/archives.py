@@ -141,9 +141,8 @@ def stamp_file(path: Path) -> tuple[int, ...]:
 
 def _read_member(zipped: zipfile.ZipFile, member: zipfile.ZipInfo, where: str) -> bytes:
     if member.flag_bits & _ENCRYPTED:
-        raise DataError(
-            codes.UNREADABLE_IMAGE, "the zip file has a password", where=where, fix="unpack it"
-        )
+        problem = "the zip file has a password"
+        raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix="unpack it")
     with suppress(Exception), zipped.open(member) as file:  # each method has errors of its own
         return file.read(member.file_size)
     problem = "the zip file is damaged, or packed in an unknown way"
@@ -153,9 +152,8 @@ def _read_member(zipped: zipfile.ZipFile, member: zipfile.ZipInfo, where: str) -
 def _open_archive(archive: Path, where: str) -> _Directory:
     with suppress(Exception):
         return _read_directory(archive, stamp_file(archive), os.getpid())
-    raise DataError(
-        codes.UNREADABLE_IMAGE, "the zip file is damaged or cannot be read", where=where, fix=_FIX
-    )
+    problem = "the zip file is damaged or cannot be read"
+    raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_FIX)
 
 
 @lru_cache(maxsize=4)

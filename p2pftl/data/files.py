@@ -135,23 +135,16 @@ def translate_os_error(failure: OSError, where: str) -> DataError:
     """Return a DataError without the message of the system, which contains the path."""
     too_long = failure.errno == errno.ENAMETOOLONG
     if too_long or isinstance(failure, FileNotFoundError | NotADirectoryError):
-        return DataError(
-            codes.DATA_NOT_FOUND,
-            "no such file or folder",
-            where=where,
-            fix="paths are relative to the scenario file",
-        )
+        problem = "no such file or folder"
+        fix = "paths are relative to the scenario file"
+        return DataError(codes.DATA_NOT_FOUND, problem, where=where, fix=fix)
     if isinstance(failure, PermissionError):
-        return DataError(
-            codes.PERMISSION_DENIED,
-            "permission denied",
-            where=where,
-            fix="give this user read permission",
-        )
+        problem = "permission denied"
+        fix = "give this user read permission"
+        return DataError(codes.PERMISSION_DENIED, problem, where=where, fix=fix)
     if failure.errno == errno.ELOOP:
-        return DataError(
-            codes.NOT_A_REGULAR_FILE, "a link leads to itself", where=where, fix="remove the link"
-        )
+        problem = "a link leads to itself"
+        return DataError(codes.NOT_A_REGULAR_FILE, problem, where=where, fix="remove the link")
     name = errno.errorcode.get(failure.errno or 0, "unknown reason")
     return DataError(codes.PERMISSION_DENIED, f"cannot be read ({name})", where=where)
 

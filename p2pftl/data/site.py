@@ -69,12 +69,9 @@ def list_site_samples(source: DataSource, seed: int) -> Catalogue:
     source = replace(_require_site_source(source), at_site=True)
     catalogue = source.list_samples({}, seed)
     if catalogue.classes != declared:
-        raise DataError(
-            codes.INVALID_LABEL,
-            "the data source gives other classes than it declares, or another order",
-            where=f"data.{source.classes_key}",
-            fix=f"expected: {', '.join(declared)}",
-        )
+        problem = "the data source gives other classes than it declares, or another order"
+        fix = f"expected: {', '.join(declared)}"
+        raise DataError(codes.INVALID_LABEL, problem, where=f"data.{source.classes_key}", fix=fix)
     present = source.find_present_classes(catalogue.samples)
     if missing := [name for number, name in enumerate(declared) if number not in present]:
         note = Finding(codes.TOO_FEW_CLASSES, f"this site has no example of {', '.join(missing)}")
@@ -159,12 +156,9 @@ def _open_record(earlier: Mapping[str, str], key: bytes) -> dict[str, str]:
     """Return a copy of the record, with an entry that tells whether it is of this key."""
     proof = _sign(key, b"key", b"")
     if earlier and proof not in earlier:
-        raise DataError(
-            codes.PATIENT_IDENTITY,
-            "the record of the earlier split was made with another key",
-            where="data",
-            fix="restore the key of the site, or start again without the record and the models",
-        )
+        problem = "the record of the earlier split was made with another key"
+        fix = "restore the key of the site, or start again without the record and the models"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
     return {**earlier, proof: "train"}
 
 
@@ -234,10 +228,7 @@ def _check_sizes(shard: Shard, needs_test: bool, was_split: bool) -> None:
 
 def _require_site_source(source: DataSource) -> SiteSource:
     if not isinstance(source, SiteSource):
-        raise ScenarioError(
-            codes.CONFLICTING_SETTINGS,
-            "this data source cannot be used at a site that sees only its own files",
-            where="data.use",
-            fix="use images, dicom, npz, labelled_volumes, volumes, dicom_boxes or coco_boxes",
-        )
+        problem = "this data source cannot be used at a site that sees only its own files"
+        fix = "use images, dicom, npz, labelled_volumes, volumes, dicom_boxes or coco_boxes"
+        raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="data.use", fix=fix)
     return source

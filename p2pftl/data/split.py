@@ -162,12 +162,8 @@ class OneClass(PatientSplit):
             problem = (
                 f"one_class needs a twin per class: {len(by_class)} classes, {len(names)} twins"
             )
-            raise DataError(
-                codes.TOO_FEW_PATIENTS,
-                problem,
-                where="data.split",
-                fix="use dirichlet, or more twins",
-            )
+            fix = "use dirichlet, or more twins"
+            raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
         assigned: dict[str, list[str]] = {}
         for i, (label, keys) in enumerate(by_class.items()):
             class_twins = names[i :: len(by_class)]
@@ -244,23 +240,17 @@ class ByScanner(PatientSplit):
 
     def _scanner_group(self, scanner: str, scanners: Sequence[str]) -> str:
         if not scanner:
-            raise DataError(
-                codes.SCANNER_MISMATCH,
-                "some images have no scanner name",
-                where="data.split",
-                fix="add a column scanner (for volumes with masks: site), or use another split",
-            )
+            problem = "some images have no scanner name"
+            fix = "add a column scanner (for volumes with masks: site), or use another split"
+            raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split", fix=fix)
         if self.twins is None:
             return scanner.split(" ")[0] if self.by == "vendor" else scanner
         texts = sorted({text for text in self.twins.values() if scanner.startswith(text)})
         if len(texts) != 1:
             matches = f"several texts: {', '.join(texts)}" if texts else "no twin"
-            raise DataError(
-                codes.SCANNER_MISMATCH,
-                f"scanner {scanner} belongs to {matches}",
-                where="data.split.twins",
-                fix="scanners: " + ", ".join(scanners),
-            )
+            problem = f"scanner {scanner} belongs to {matches}"
+            fix = "scanners: " + ", ".join(scanners)
+            raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split.twins", fix=fix)
         return texts[0]
 
     def _match_twins(self, groups: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
@@ -505,12 +495,8 @@ def _check_shards(
         absent = present - {sample.label for sample in samples}
         if missing := sorted(catalogue.classes[label] for label in absent):
             problem = f"the {part} images lack class {', '.join(missing)}: too few patients have it"
-            raise DataError(
-                codes.TOO_FEW_PATIENTS,
-                problem,
-                where="data.split",
-                fix="add patients of that class, or change test",
-            )
+            fix = "add patients of that class, or change test"
+            raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
 
 
 def check_one_part_each(patients: Patients) -> None:
@@ -519,12 +505,9 @@ def check_one_part_each(patients: Patients) -> None:
         parts = sorted({sample.split for sample in samples})
         if len(parts) > 1:
             names = " and ".join(part or "(none)" for part in parts)
-            raise DataError(
-                codes.PATIENT_IDENTITY,
-                f"one patient has images in {names}",
-                where="data",
-                fix="give all images of a patient the same split",
-            )
+            problem = f"one patient has images in {names}"
+            fix = "give all images of a patient the same split"
+            raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
 
 
 def _check_assignment(
@@ -553,12 +536,8 @@ def _check_patient_count(
             f"{format_count(len(patients), 'patient')}{origin} for"
             f" {format_count(len(names), 'twin')} with at least {min_patients} each"
         )
-        raise DataError(
-            codes.TOO_FEW_PATIENTS,
-            problem,
-            where="data.split",
-            fix="use more data or fewer twins, or lower split.min_patients or test",
-        )
+        fix = "use more data or fewer twins, or lower split.min_patients or test"
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
 
 
 def _collect_samples(

@@ -54,12 +54,8 @@ class Table:
         for column in required:
             if column not in self.columns:
                 fix = f"first line: {first_line}"
-                raise DataError(
-                    codes.INVALID_MANIFEST,
-                    f"has no column {column}",
-                    where=f"{self.name}:1",
-                    fix=fix,
-                )
+                problem = f"has no column {column}"
+                raise DataError(codes.INVALID_MANIFEST, problem, where=f"{self.name}:1", fix=fix)
 
     def check_patient_column(self) -> tuple[Finding, ...]:
         """Return a note for each column that seems to name the patients, and is not read."""
@@ -86,20 +82,13 @@ def read_table(name: str) -> Table:
     lines = _split_cells(text, delimiter, name)
     columns = tuple(cell.lower() for cell in lines[0][1]) if lines else ()
     if any(n > 1 and column for column, n in Counter(columns).items()):
-        raise DataError(
-            codes.INVALID_MANIFEST,
-            "has two columns of the same name",
-            where=f"{name}:1",
-            fix="keep one",
-        )
+        problem = "has two columns of the same name"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=f"{name}:1", fix="keep one")
     for number, cells in lines[1:]:
         if len(cells) != len(columns):
-            raise DataError(
-                codes.INVALID_MANIFEST,
-                f"has {len(cells)} cells, the first line has {len(columns)}",
-                where=f"{name}:{number}",
-                fix="put cells with commas or semicolons in quotes",
-            )
+            problem = f"has {len(cells)} cells, the first line has {len(columns)}"
+            fix = "put cells with commas or semicolons in quotes"
+            raise DataError(codes.INVALID_MANIFEST, problem, where=f"{name}:{number}", fix=fix)
     rows = tuple((number, dict(zip(columns, cells, strict=True))) for number, cells in lines[1:])
     return Table(name, columns, rows, findings, delimiter != ",")
 
@@ -117,18 +106,16 @@ def _read_bytes(name: str) -> bytes:
 
 def _decode_text(raw: bytes, name: str) -> tuple[str, tuple[Finding, ...]]:
     if raw.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
-        raise DataError(
-            codes.INVALID_MANIFEST, "is a spreadsheet, not CSV", where=name, fix=_SAVE_AGAIN
-        )
+        problem = "is a spreadsheet, not CSV"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
     has_mark = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     with suppress(UnicodeDecodeError):
         return raw.decode("utf-16" if has_mark else "utf-8-sig"), ()
     with suppress(UnicodeDecodeError):
         guess = f"the table is taken for Windows-1252; if names look wrong, {_SAVE_AGAIN}"
         return raw.decode("cp1252"), (Finding(codes.INVALID_MANIFEST, guess),)
-    raise DataError(
-        codes.INVALID_MANIFEST, "is text of an unknown encoding", where=name, fix=_SAVE_AGAIN
-    )
+    problem = "is text of an unknown encoding"
+    raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
 
 
 def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[str]]]:
@@ -140,6 +127,5 @@ def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[s
         lines = ((reader.line_num, [cell.strip() for cell in cells]) for cells in reader)
         return [(number, cells) for number, cells in lines if any(cells)]
     where = f"{name}:{reader.line_num}"
-    raise DataError(
-        codes.INVALID_MANIFEST, "is not well-formed CSV", where=where, fix="check the quotes"
-    )
+    problem = "is not well-formed CSV"
+    raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix="check the quotes")

@@ -161,11 +161,9 @@ def generate_added_noise(
         ScenarioError: E118 unless 0 < factor <= 1 (noise cannot be removed afterwards)
     """
     if not 0 < factor <= 1:
-        raise ScenarioError(
-            codes.OUT_OF_RANGE,
-            f"dose factor {factor:g} is not in (0, 1]",
-            fix="noise can be added to acquired images, not removed",
-        )
+        problem = f"dose factor {factor:g} is not in (0, 1]"
+        fix = "noise can be added to acquired images, not removed"
+        raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
     images = torch.as_tensor(hu).float()
     sigma, _ = noise_sigma(images, scanner, pixel_mm)
     noise = generate_noise(images.shape, scanner.curve, pixel_mm, generator).float()
@@ -339,21 +337,17 @@ def check_scanner_settings(scanner: Scanner) -> None:
         ScenarioError: E118
     """
     if not TUBE_KV[0] <= scanner.kvp <= TUBE_KV[-1]:
-        raise ScenarioError(
-            codes.OUT_OF_RANGE,
-            f"kvp = {scanner.kvp:g} is outside the range of the spectra",
-            fix=f"allowed: {TUBE_KV[0]}..{TUBE_KV[-1]}",
-        )
+        problem = f"kvp = {scanner.kvp:g} is outside the range of the spectra"
+        fix = f"allowed: {TUBE_KV[0]}..{TUBE_KV[-1]}"
+        raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
     for name in ("mas", "dose", "slice_mm", "pitch"):
         value = getattr(scanner, name)
         if not (math.isfinite(value) and value > 0):
-            raise ScenarioError(
-                codes.OUT_OF_RANGE, f"{name} = {value:g}", fix="allowed: a finite number above 0"
-            )
+            problem = f"{name} = {value:g}"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: a finite number above 0")
     if not math.isfinite(scanner.hu_offset):
-        raise ScenarioError(
-            codes.OUT_OF_RANGE, f"hu_offset = {scanner.hu_offset:g}", fix="allowed: a finite number"
-        )
+        problem = f"hu_offset = {scanner.hu_offset:g}"
+        raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: a finite number")
     find_kernel(scanner.kernel, scanner.kernels)
 
 

@@ -57,19 +57,14 @@ def check_condition(condition: HardwareCondition) -> None:
     values |= {"cupping": condition.cupping, "ring": condition.ring}
     for name, value in values.items():
         if not math.isfinite(value):
-            raise ScenarioError(
-                codes.OUT_OF_RANGE, f"{name} = {value:g}", fix="allowed: a finite number"
-            )
+            problem = f"{name} = {value:g}"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: a finite number")
     if not 0 < condition.output <= 2:
-        raise ScenarioError(
-            codes.OUT_OF_RANGE,
-            f"output = {condition.output:g}",
-            fix="allowed: above 0, at most 2",
-        )
+        problem = f"output = {condition.output:g}"
+        raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: above 0, at most 2")
     if condition.ring < 0 or condition.channels < 0:
-        raise ScenarioError(
-            codes.OUT_OF_RANGE, "ring or channels is negative", fix="allowed: 0 or more"
-        )
+        problem = "ring or channels is negative"
+        raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: 0 or more")
 
 
 def ring_peak(gain_error: float, kernel: str, r_mm: float) -> float:

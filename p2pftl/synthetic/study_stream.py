@@ -337,11 +337,8 @@ class StudyArchive:
             return self.classes.index(name)
         if str(name).isdecimal() and (not self.classes or int(name) < len(self.classes)):
             return int(name)
-        raise ScenarioError(
-            codes.OUT_OF_RANGE,
-            f"labels: there is no class {name}",
-            fix=suggest_name(str(name), self.classes),
-        )
+        problem = f"labels: there is no class {name}"
+        raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=suggest_name(str(name), self.classes))
 
     def _build_cohort(self, part: str) -> Cohort:
         """Return the cohort of the selected studies, and remember the pixels of the new ones."""
@@ -451,11 +448,9 @@ def reacquire_patient(
     if stored.unit != "HU":
         return stored.pixels
     if stored.pixel_mm <= 0:
-        raise DataError(
-            codes.NEEDS_HU_AND_SPACING,
-            "studies acquired during the run need a known pixel spacing",
-            fix="use synthetic CT, or DICOM files with PixelSpacing",
-        )
+        problem = "studies acquired during the run need a known pixel spacing"
+        fix = "use synthetic CT, or DICOM files with PixelSpacing"
+        raise DataError(codes.NEEDS_HU_AND_SPACING, problem, fix=fix)
     images = torch.from_numpy(stored.pixels.astype(np.float64))
     if factor < 1:
         images = images + generate_added_noise(images, usual, factor, stored.pixel_mm, generator)
@@ -471,20 +466,14 @@ def _compute_dose_factor(scanner: Scanner, usual: Scanner, condition: HardwareCo
     """
     for name in ("kernel", "kvp", "slice_mm"):
         if getattr(scanner, name) != getattr(usual, name):
-            raise ScenarioError(
-                codes.OUT_OF_RANGE,
-                f"{name} of stored images cannot be changed",
-                where="incidents",
-                fix="use data: {use: synthetic_ct}, where it can",
-            )
+            problem = f"{name} of stored images cannot be changed"
+            fix = "use data: {use: synthetic_ct}, where it can"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, where="incidents", fix=fix)
     factor = scanner.mas * scanner.dose / (usual.mas * usual.dose) * condition.output
     if factor > 1 + DOSE_TOLERANCE:
-        raise ScenarioError(
-            codes.OUT_OF_RANGE,
-            f"the dose of stored images cannot be raised to {factor:g} times its value",
-            where="incidents",
-            fix="use a factor of at most 1, or data: {use: synthetic_ct}",
-        )
+        problem = f"the dose of stored images cannot be raised to {factor:g} times its value"
+        fix = "use a factor of at most 1, or data: {use: synthetic_ct}"
+        raise ScenarioError(codes.OUT_OF_RANGE, problem, where="incidents", fix=fix)
     return min(factor, 1.0)
 
 

@@ -59,11 +59,8 @@ class HeaderParser:
         """
         require_image(classify_elements(self._elements), self._where)
         if pixels is None:
-            self._refuse(
-                codes.NO_PIXEL_DATA,
-                "there is no PixelData (7FE0,0010)",
-                "remove it or set broken: skip",
-            )
+            problem = "there is no PixelData (7FE0,0010)"
+            self._refuse(codes.NO_PIXEL_DATA, problem, "remove it or set broken: skip")
         rows, columns = self._parse_size(frames)
         stored, signed = self._parse_bits()
         slope, intercept = self._parse_rescale()
@@ -123,10 +120,8 @@ class HeaderParser:
         """Return (rows, columns) of a single grey image."""
         rows, columns = self._integer("Rows"), self._integer("Columns")
         if rows is None or columns is None:
-            self._refuse(
-                codes.INVALID_IMAGE_SIZE,
-                f"Rows or Columns (0028,0010/0011) is missing; allowed: 16..{SIDE_CAP}",
-            )
+            problem = f"Rows or Columns (0028,0010/0011) is missing; allowed: 16..{SIDE_CAP}"
+            self._refuse(codes.INVALID_IMAGE_SIZE, problem)
         if not (16 <= rows <= SIDE_CAP and 16 <= columns <= SIDE_CAP):
             self._refuse(
                 codes.INVALID_IMAGE_SIZE,
@@ -169,11 +164,9 @@ class HeaderParser:
             )
         is_other_unit = not _HU.fullmatch(self._unit) and self._unit not in _UNSPECIFIED
         if is_other_unit or self._image_type & _OTHER_QUANTITIES:
-            self._refuse(
-                codes.NOT_HOUNSFIELD,
-                "RescaleType (0028,1054) is not HU, or the image is a map of multi-energy CT",
-                "use the original CT series, or set broken: skip",
-            )
+            problem = "RescaleType (0028,1054) is not HU, or the image is a map of multi-energy CT"
+            fix = "use the original CT series, or set broken: skip"
+            self._refuse(codes.NOT_HOUNSFIELD, problem, fix)
         slope = self._numbers("RescaleSlope", 1, -1e3, 1e3)
         intercept = self._numbers("RescaleIntercept", 1, -1e5, 1e5)
         if not slope or not intercept or abs(slope[0]) < 1e-6:
@@ -188,11 +181,8 @@ class HeaderParser:
         """Refuse images with burnt-in text; return whether a derived image leaves it open."""
         burned_in = self._text("BurnedInAnnotation")
         if burned_in == "YES":
-            self._refuse(
-                codes.BURNED_IN_TEXT,
-                "BurnedInAnnotation (0028,0301) is YES: text in the pixels can identify",
-                "remove it or set broken: skip",
-            )
+            problem = "BurnedInAnnotation (0028,0301) is YES: text in the pixels can identify"
+            self._refuse(codes.BURNED_IN_TEXT, problem, "remove it or set broken: skip")
         return burned_in != "NO" and bool(self._image_type & {"DERIVED", "SECONDARY"})
 
     def _parse_padding(self, signed: bool) -> tuple[int, int] | None:
@@ -212,17 +202,12 @@ class HeaderParser:
             per_slice: bytes of one uncompressed slice
         """
         if pixels.tag != PIXEL_DATA:
-            self._refuse(
-                codes.UNSUPPORTED_BIT_LAYOUT,
-                "pixels are floating point (7FE0,0008/0009); allowed: 16-bit integers",
-            )
+            problem = "pixels are floating point (7FE0,0008/0009); allowed: 16-bit integers"
+            self._refuse(codes.UNSUPPORTED_BIT_LAYOUT, problem)
         encapsulated = pixels.length == UNDEFINED_LENGTH
         if encapsulated != (syntax not in UNCOMPRESSED_SYNTAXES):
-            self._refuse(
-                codes.MALFORMED_HEADER,
-                "PixelData does not match the transfer syntax",
-                "export the file again",
-            )
+            problem = "PixelData does not match the transfer syntax"
+            self._refuse(codes.MALFORMED_HEADER, problem, "export the file again")
         needed = per_slice * frames
         if encapsulated:
             if pixels.remaining > 2 * needed + 2**16:

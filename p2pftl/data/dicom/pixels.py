@@ -112,9 +112,8 @@ def _rescale(
     values = _drop_unused_bits(header, stored)
     highest = values.max()
     if values.min() == highest:
-        raise NotASliceError(
-            codes.CONSTANT_IMAGE, "every pixel has the same value", where=where, fix="remove it"
-        )
+        problem = "every pixel has the same value"
+        raise NotASliceError(codes.CONSTANT_IMAGE, problem, where=where, fix="remove it")
     hu = values.astype(np.float32)
     if header.slope != 1:
         hu *= header.slope
@@ -137,12 +136,9 @@ def _read_uncompressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
     data.seek(header.pixel_offset + header.frame * length)
     raw = data.read(length)
     if len(raw) < length:
-        raise DataError(
-            codes.DAMAGED_PIXEL_DATA,
-            f"PixelData is cut short: {len(raw)} of {length} bytes",
-            where=where,
-            fix="copy or export it again",
-        )
+        problem = f"PixelData is cut short: {len(raw)} of {length} bytes"
+        fix = "copy or export it again"
+        raise DataError(codes.DAMAGED_PIXEL_DATA, problem, where=where, fix=fix)
     byte_order = ">" if header.transfer_syntax == BIG_ENDIAN else "<"
     dtype = byte_order + ("i2" if header.signed else "u2")
     return np.frombuffer(raw, dtype).reshape(header.rows, header.columns)
@@ -157,12 +153,8 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
     claimed = None if header.transfer_syntax == _RLE else read_stream_size(stream)
     shape = header.rows, header.columns
     if claimed not in (None, shape):
-        raise DataError(
-            codes.INVALID_COMPRESSED_DATA,
-            "the compressed pixels have another image size than the header",
-            where=where,
-            fix="export it again",
-        )
+        problem = "the compressed pixels have another image size than the header"
+        raise DataError(codes.INVALID_COMPRESSED_DATA, problem, where=where, fix="export it again")
     layout: dict[str, Any] = {
         "rows": header.rows,
         "columns": header.columns,
@@ -179,12 +171,9 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
         decoder = get_decoder(header.transfer_syntax)
         pixels, _ = decoder.as_array(encapsulate([stream]), raw=True, index=0, **layout)
     if pixels is None or pixels.shape != shape or pixels.dtype.kind not in "iu":
-        raise DataError(
-            codes.DAMAGED_PIXEL_DATA,
-            "the compressed pixels are damaged",
-            where=where,
-            fix="copy or export it again",
-        )
+        problem = "the compressed pixels are damaged"
+        fix = "copy or export it again"
+        raise DataError(codes.DAMAGED_PIXEL_DATA, problem, where=where, fix=fix)
     return pixels
 
 

@@ -62,12 +62,9 @@ def parse_headers(file: BinaryIO, where: str) -> tuple[list[SliceHeader], Binary
     require_image(classify_sop_class(meta.sop_class), where)
     if not can_decode(meta.syntax):
         command = format_install_command(*list_extra_packages("compressed"))
-        raise DataError(
-            codes.NO_DECODER,
-            "pixels are compressed and no decoder for that transfer syntax is installed",
-            where=where,
-            fix=f"{command}, or decompress the files first",
-        )
+        problem = "pixels are compressed and no decoder for that transfer syntax is installed"
+        fix = f"{command}, or decompress the files first"
+        raise DataError(codes.NO_DECODER, problem, where=where, fix=fix)
     header = read_data_set(file, meta, where)
     frames = header.elements.split_frames(where)
     return [

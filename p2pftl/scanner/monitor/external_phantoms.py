@@ -144,9 +144,8 @@ def check_phantom_files(
     if not checks:
         reasons_text = "; ".join(sorted(left_out))
         fix = "give a water phantom, CatPhan CTP404 or CTP486, or ACR module 1"
-        raise DataError(
-            codes.UNKNOWN_PHANTOM, f"nothing to judge in these images: {reasons_text}", fix=fix
-        )
+        problem = f"nothing to judge in these images: {reasons_text}"
+        raise DataError(codes.UNKNOWN_PHANTOM, problem, fix=fix)
     return PhantomCheckReport(checks, refused, left_out, rules)
 
 
@@ -204,21 +203,15 @@ def _measure_files(
     """
     for place in places:
         if not place.exists():
-            raise DataError(
-                codes.DATA_NOT_FOUND,
-                "no such file or folder",
-                where=place.name,
-                fix="check the path",
-            )
+            problem = "no such file or folder"
+            raise DataError(codes.DATA_NOT_FOUND, problem, where=place.name, fix="check the path")
     files = [
         file for place in places for file in (list_files(place) if place.is_dir() else [place])
     ]
     if not files:
-        raise DataError(
-            codes.DATA_NOT_FOUND,
-            "no file here",
-            fix=f"give DICOM files of a {what}, or their folder",
-        )
+        problem = "no file here"
+        fix = f"give DICOM files of a {what}, or their folder"
+        raise DataError(codes.DATA_NOT_FOUND, problem, fix=fix)
     salt = Salt(secrets.token_bytes(32))
     images: list[_Slice[Values]] = []
     refused: dict[str, list[Path]] = {}
@@ -229,21 +222,18 @@ def _measure_files(
             with open_dicom_file(file, where) as stream:
                 frames = headers.read_frames(stream, where, salt, site)
                 slices = measure_frames(stream, where, frames, partial(measure, number))
-        except DataError as problem:
+        except DataError as error:
             if len(files) == 1:
                 raise
-            refused.setdefault(problem.code, []).append(file)
+            refused.setdefault(error.code, []).append(file)
             continue
         if slices[0].acquisition.instance not in instances:  # else a copy under another name
             instances.add(slices[0].acquisition.instance)
             images += slices
     if not images:
         found_codes = ", ".join(f"{code} {len(paths)}" for code, paths in sorted(refused.items()))
-        raise DataError(
-            codes.DATA_NOT_FOUND,
-            f"no {what} in {len(files)} files ({found_codes})",
-            fix="give the right series",
-        )
+        problem = f"no {what} in {len(files)} files ({found_codes})"
+        raise DataError(codes.DATA_NOT_FOUND, problem, fix="give the right series")
     return images, refused
 
 
@@ -257,12 +247,9 @@ def _measure_patient(
     number: int, hu: Pixels, pixel_mm: float, acquisition: AcquisitionParameters
 ) -> _Slice[SurrogateReading]:
     if acquisition.phantom:
-        raise DataError(
-            codes.NOT_A_CT_SLICE,
-            "a phantom, not a patient",
-            where=f"file {number}",
-            fix="leave --patients out",
-        )
+        problem = "a phantom, not a patient"
+        fix = "leave --patients out"
+        raise DataError(codes.NOT_A_CT_SLICE, problem, where=f"file {number}", fix=fix)
     return _Slice(number, acquisition, surrogates.measure_surrogates(hu, pixel_mm))
 
 

@@ -226,9 +226,8 @@ class DicomIngest:
             case "screenshot" if is_dose_page(header.elements):
                 return parse_dose_page(header.elements, salt, self._site)
             case "document" | "foreign":
-                raise DataError(
-                    codes.NOT_A_CT_SLICE, "is not of a CT scanner", where=where, fix="leave it out"
-                )
+                problem = "is not of a CT scanner"
+                raise DataError(codes.NOT_A_CT_SLICE, problem, where=where, fix="leave it out")
         return kind
 
     def _add_image(

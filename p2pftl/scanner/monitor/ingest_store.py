@@ -190,7 +190,7 @@ class IngestStore:
     def _open(self, folder: Path) -> sqlite3.Connection:
         path, where = folder / STORE_FILE, self._where
         move = "choose another --out"
-        restart = f"{move}; all files are then read again"
+        restart = "choose another --out; all files are then read again"
         try:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))

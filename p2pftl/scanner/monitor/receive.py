@@ -107,12 +107,9 @@ class DicomReceiver:
         limit: int = MAX_OBJECT_BYTES,
     ) -> None:
         if not callers and not _is_loopback(host):
-            raise UsageError(
-                codes.OPEN_RECEIVER,
-                "this address would accept images from everybody on the network",
-                where=f"{host}:{port}",
-                fix="name the senders: --from AE",
-            )
+            problem = "this address would accept images from everybody on the network"
+            fix = "name the senders: --from AE"
+            raise UsageError(codes.OPEN_RECEIVER, problem, where=f"{host}:{port}", fix=fix)
         self.folder, self.limit = folder, limit
         self.refused: Counter[str] = Counter()
         self.stored = 0

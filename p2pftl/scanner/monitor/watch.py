@@ -355,12 +355,9 @@ def watch_folder(
         CheckpointError: E5xx if a log or the store is damaged or cannot be written
     """
     if Path(os.path.realpath(out)).is_relative_to(os.path.realpath(folder)):
-        raise UsageError(
-            codes.OUTPUT_OVERLAPS_INPUT,
-            "the folder of the twins must not be inside the watched folder",
-            where=out.name,
-            fix="choose another --out",
-        )
+        problem = "the folder of the twins must not be inside the watched folder"
+        fix = "choose another --out"
+        raise UsageError(codes.OUTPUT_OVERLAPS_INPUT, problem, where=out.name, fix=fix)
     _check_folder_readable(folder)
     with DicomIngest(out, site) as ingest, _stop_on_signals(stop or threading.Event()) as stopped:
         watcher = FolderWatcher(folder, ingest)

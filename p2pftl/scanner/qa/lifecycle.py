@@ -146,11 +146,8 @@ def record_maintenance(
         UsageError: E613 for an unknown kind
     """
     if kind not in SERVICE_KINDS:
-        raise UsageError(
-            codes.INVALID_OPTIONS,
-            f"no such service: {kind}",
-            fix="allowed: " + ", ".join(SERVICE_KINDS),
-        )
+        problem = f"no such service: {kind}"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="allowed: " + ", ".join(SERVICE_KINDS))
     service = {"kind": kind, "part": part, "by": by, "note": note, "downtime_h": downtime_h}
     log.record("maintained", t, source, service)
 

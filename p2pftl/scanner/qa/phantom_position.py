@@ -85,11 +85,9 @@ def find_phantom(hu: npt.ArrayLike, pixel_mm: float) -> PhantomView:
 
 def make_phantom_error(reason: str) -> DataError:
     """Return error E338 with the reason why an image cannot be measured."""
-    return DataError(
-        codes.UNKNOWN_PHANTOM,
-        f"not an image of a water phantom: {reason}",
-        fix="give the series of a water phantom, a CatPhan or an ACR phantom",
-    )
+    problem = f"not an image of a water phantom: {reason}"
+    fix = "give the series of a water phantom, a CatPhan or an ACR phantom"
+    return DataError(codes.UNKNOWN_PHANTOM, problem, fix=fix)
 
 
 def _fit_outline(body: Mask, padding: Mask, pixel_mm: float) -> Pixels | None:

@@ -58,9 +58,8 @@ class PhantomProtocol:
         )
         if not valid:
             fix = f"allowed: 70..140 kV, up to {MAX_MAS:g} mA s, 0.5..10 mm slices, a known kernel"
-            raise ScenarioError(
-                codes.OUT_OF_RANGE, "the model does not cover this phantom protocol", fix=fix
-            )
+            problem = "the model does not cover this phantom protocol"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
 
     @classmethod
     def from_scanner(cls, scanner: Scanner) -> PhantomProtocol:

@@ -155,9 +155,8 @@ def parse_dose_report(data: Elements, where: str, salt: Salt, site: SitePhantomR
     root = ContentItem(data, context)
     items = list(root.iterate_descendants()) if root.code == _ROOT else []
     if not any(item.code in (_EVENT, _ACCUMULATED) for item in items):
-        raise DataError(
-            codes.NOT_A_CT_SLICE, "is not a dose report of CT", where=where, fix="leave it out"
-        )
+        problem = "is not a dose report of CT"
+        raise DataError(codes.NOT_A_CT_SLICE, problem, where=where, fix="leave it out")
     study = header.hash_study(salt, "SOPInstanceUID")
     start = root.find_datetime(_FIRST)
     event_items = [item for item in items if item.code == _EVENT]
@@ -280,12 +279,8 @@ class ContentItem:
             if not level:
                 return
         problem = "has more content items or levels than a dose report can have"
-        raise DataError(
-            codes.SEQUENCES_TOO_DEEP,
-            problem,
-            where=self._context.where,
-            fix="export the report again",
-        )
+        fix = "export the report again"
+        raise DataError(codes.SEQUENCES_TOO_DEEP, problem, where=self._context.where, fix=fix)
 
     def find_text(self, code: str, keyword: str = "TextValue") -> str:
         """Return an element of the outermost item with a concept name, "" if there is none."""

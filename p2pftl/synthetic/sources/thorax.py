@@ -162,12 +162,9 @@ def draw_labels(task: SyntheticTask, patients: int, seed: int) -> list[int]:
     """
     classes = len(TASK_CLASSES[task])
     if patients < 2 * classes:
-        raise DataError(
-            codes.TOO_FEW_PATIENTS,
-            f"{patients} patients for {classes} classes",
-            where="data.patients",
-            fix=f"at least {2 * classes}",
-        )
+        problem = f"{patients} patients for {classes} classes"
+        fix = f"at least {2 * classes}"
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.patients", fix=fix)
     labels = np.arange(patients) % classes
     return [int(label) for label in make_generator(seed, RANDOM_KEY, "labels").permutation(labels)]
 

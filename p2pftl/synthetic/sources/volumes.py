@@ -79,12 +79,9 @@ class SyntheticVolumes(PhantomSource):
         twins = {name: sum(name in found for found in contours.values()) for name in STRUCTURES}
         missing = [name for name, count in twins.items() if not count]
         if missing:
-            raise DataError(
-                codes.TOO_FEW_PATIENTS,
-                f"no twin has contoured {', '.join(missing)}",
-                where="data.contours",
-                fix="add it to a twin",
-            )
+            problem = f"no twin has contoured {', '.join(missing)}"
+            fix = "add it to a twin"
+            raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.contours", fix=fix)
         partial = [
             f"{name} {n} of {len(scanners)}" for name, n in twins.items() if n < len(scanners)
         ]
