@@ -103,11 +103,7 @@ def explain_other_file(path: Path, reason: Reason) -> list[Reason]:
 
 
 def open_file(path: Path, where: str, cap: int) -> BinaryIO:
-    """Open a regular file, or a member of a zip file, for reading.
-
-    Args:
-        where: description of the file, for error messages
-        cap: most bytes that it may have
+    """Open a regular file, or a member of a zip file, of at most `cap` bytes for reading.
 
     Raises:
         DataError: E301, E307, E308; E315 if it is too large; E330 for a bad zip file

@@ -15,12 +15,7 @@ SMOOTHING_MM = 1.5  # so that the noise of a sharp kernel hardly changes the mas
 
 
 def segment_lungs(hu: npt.NDArray[Any], pixel_mm: float) -> npt.NDArray[np.bool_]:
-    """Return the air inside the body in one axial slice: the lungs, with the large airways.
-
-    Args:
-        hu: [n, m] in HU
-        pixel_mm: side of a pixel in mm
-    """
+    """Return the air inside the body in an axial slice [n, m] in HU: lungs and large airways."""
     air = ndimage.gaussian_filter(hu.astype(np.float64), SMOOTHING_MM / pixel_mm) < LUNG_HU
     parts, count = ndimage.label(~air)
     if not count:
@@ -31,11 +26,6 @@ def segment_lungs(hu: npt.NDArray[Any], pixel_mm: float) -> npt.NDArray[np.bool_
 
 
 def compute_emphysema_index(hu: npt.NDArray[Any], pixel_mm: float) -> float:
-    """Return the percentage of the lung below -950 HU, NaN if the slices show no lung.
-
-    Args:
-        hu: axial slices of one patient, [k, n, m] in HU
-        pixel_mm: side of a pixel in mm
-    """
+    """Return the percentage of the lung below -950 HU in slices [k, n, m], HU; NaN without lung."""
     lung = np.concatenate([image[segment_lungs(image, pixel_mm)] for image in hu])
     return 100 * float(np.mean(lung < EMPHYSEMA_HU)) if lung.size else math.nan

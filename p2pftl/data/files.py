@@ -20,13 +20,7 @@ _TEXT_NAME = re.compile(r"(?i).*\.(csv|tsv|txt|md|xml|json|ya?ml)|license|readme
 
 
 def name_file_by_rank(root: str | Path, number: int, of: int) -> str:
-    """Return a description of a file by its position, as file names can contain patient names.
-
-    Args:
-        root: folder of the files
-        number: position of the file in natural path order, from 1
-        of: number of files
-    """
+    """Describe a file by its position in natural path order, from 1; its name can identify."""
     return f"{root}: file {number} of {of} (sorted by path)"
 
 

@@ -35,7 +35,6 @@ def write_detections(
     """Write images side by side, with green frames for true boxes and orange for predicted ones.
 
     Args:
-        rows: rows of the images to show
         predicted: predicted boxes of each of them, or empty
     """
     layers = [[(boxes, PREDICTED_BOX_RGB)] for boxes in predicted] or [[] for _ in rows]
@@ -48,12 +47,7 @@ def write_detections(
 
 
 def write_comparison(pair: Cohort, path: Path, title: str) -> None:
-    """Write two images and their difference side by side, with captions.
-
-    Args:
-        pair: cohort of two images, before and after a change
-        title: caption above all three
-    """
+    """Write two images, before and after a change, and their difference, with captions."""
     before, after = pair.images([0, 1])[:, 0]
     difference = pair.pixels[1].astype(np.float32) - pair.pixels[0]
     span = max(MIN_DIFFERENCE_SPAN, float(np.ceil(np.percentile(np.abs(difference), 99))))

@@ -79,7 +79,6 @@ def place_in_square(extent: tuple[float, float], size: int) -> tuple[int, int, i
 
     Args:
         extent: height and width of the image, in any unit
-        size: side of the square in pixels
     """
     rows, columns = (max(1, round(size * side / max(extent))) for side in extent)
     return (size - rows) // 2, (size - columns) // 2, rows, columns
@@ -91,7 +90,6 @@ def fit_into_square(image: Image, extent: tuple[float, float], size: int, fill: 
     Args:
         image: [rows, columns]
         extent: its height and width, in any unit
-        size: side of the square in pixels
         fill: value of the border
     """
     top, left, rows, columns = place_in_square(extent, size)

@@ -254,11 +254,7 @@ class ByScanner(PatientSplit):
         return texts[0]
 
     def _match_twins(self, groups: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
-        """Return scanner group -> twins that share its patients.
-
-        Args:
-            groups: scanner groups that have patients
-        """
+        """Return scanner group -> twins that share its patients; all `groups` have patients."""
         if self.twins is None:
             if len(groups) != len(names):
                 scanners = format_count(len(groups), "scanner")
@@ -373,14 +369,10 @@ def split_into_shards(
 def _share_test_patients(
     test_patients: Sequence[str], assigned: Mapping[str, Sequence[str]], strata: Mapping[str, str]
 ) -> dict[str, list[str]]:
-    """Return the test patients of each site, which are like its other patients.
+    """Return the test patients of each site, which are like the patients `assigned` to it.
 
     A patient goes to the site that lacks most patients of its stratum to have its share; of sites
     that lack about as many, to one that lacks patients in all.
-
-    Args:
-        assigned: site -> keys of its other patients
-        strata: patient key -> name of its stratum
     """
     sizes = {site: Counter(strata[key] for key in keys) for site, keys in assigned.items()}
     known = sum(sizes.values(), Counter[str]())
@@ -415,12 +407,6 @@ def _draw_test_patients(
 
     A stratum with two patients or more gives at least one. With `require_all_strata`, a smaller one
     is an error.
-
-    Args:
-        patients: patient key -> samples
-        strata: patient key -> name of its stratum
-        fraction: fraction of the patients to draw
-        require_all_strata: refuse strata with a single patient
     """
     groups: dict[str, dict[str, Sequence[Sample]]] = defaultdict(dict)
     for key, samples in patients.items():

@@ -42,11 +42,7 @@ class Table:
     has_decimal_comma: bool
 
     def require_columns(self, required: Sequence[str], first_line: str) -> None:
-        """Check that the table has some columns.
-
-        Args:
-            required: their names
-            first_line: all columns, for the error message
+        """Check that the table has the `required` columns; the error proposes `first_line`.
 
         Raises:
             DataError: E334

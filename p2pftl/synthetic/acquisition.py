@@ -115,7 +115,6 @@ def simulate_acquisition(
 
     Args:
         hu: true anatomy [B, n, n] in HU
-        pixel_mm: side of a pixel in mm
         dtype: dtype of the noise; float32 is twice as fast and gives different noise
 
     Raises:
@@ -152,7 +151,6 @@ def generate_added_noise(
         hu: acquired images [B, n, n] in HU
         scanner: settings with which they were acquired
         factor: new dose divided by the old one
-        pixel_mm: side of a pixel in mm
 
     Returns:
         [B, n, n] float32 in HU
@@ -173,15 +171,11 @@ def generate_added_noise(
 def noise_sigma(
     hu: ImageBatch, scanner: Scanner, pixel_mm: float, geometry: Geometry = TYPICAL_GEOMETRY
 ) -> tuple[Tensor, Tensor]:
-    """Compute the local noise of images.
+    """Compute the local noise of images [B, n, n] in HU.
 
     The variance of each ray, F/N + (sigma_e/E)^2/N^2, is averaged over the rays through a pixel
     (unfiltered backprojection over 32 angles on a 48 x 48 grid). Rays with fewer than 30 photons
     count as 30.
-
-    Args:
-        hu: images [B, n, n] in HU
-        pixel_mm: side of a pixel in mm
 
     Returns:
         The standard deviation in HU, [B, n, n]; and [B] bool, whether any ray had fewer than
@@ -219,13 +213,7 @@ def generate_noise(
     *,
     dtype: NoiseDtype = np.float64,
 ) -> Tensor:
-    """Return noise of unit variance with the power spectrum of the kernel.
-
-    Args:
-        shape: [B, n, n]
-        kernel: name of a built-in kernel, or an MTF
-        pixel_mm: side of a pixel in mm
-    """
+    """Return noise of `shape` [B, n, n] and unit variance with the kernel's power spectrum."""
     white = torch.from_numpy(generator.standard_normal(tuple(shape), dtype=dtype))
     side = shape[-1]
     noise_filter = _make_noise_filter(side, pixel_mm, kernel, geometry).to(white)
@@ -253,12 +241,7 @@ def water_mu(kvp: float) -> float:
 
 
 def ray_variance(photons: Tensor, kvp: float) -> Tensor:
-    """Return the variance of a ray after the logarithm: quantum plus electronic noise.
-
-    Args:
-        photons: detected photons of each ray
-        kvp: tube voltage in kV
-    """
+    """Return the variance of each ray after the logarithm: quantum plus electronic noise."""
     electronic = ELECTRONIC_KEV / float(np.interp(kvp, TUBE_KV, MEAN_KEV))
     return SWANK_FACTOR / photons + (electronic / photons) ** 2
 

@@ -29,7 +29,6 @@ def apply_artefacts(
     Args:
         images: [B, n, n] in HU
         anatomy: images [B, n, n] in HU from which the body is segmented
-        pixel_mm: side of a pixel in mm
         sample_mm: pitch of the detector channels at the isocentre in mm
     """
     if condition.ring or condition.cupping:
@@ -58,7 +57,6 @@ def make_ring_artefact(
 
     Args:
         side: side of the image in pixels
-        pixel_mm: side of a pixel in mm
         sample_mm: pitch of the detector channels at the isocentre in mm
         pattern: seed of the errors
         channels: number of faulty channels, 0 for all

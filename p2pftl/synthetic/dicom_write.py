@@ -119,8 +119,6 @@ class DicomStudy:
     Attributes:
         key: local patient key
         identity: names from which the UIDs are made
-        sex: "F" or "M"
-        age: age in years
         remark: text for ImageComments
     """
 
@@ -151,11 +149,7 @@ def write_slice(
     pixel_mm: float,
     water_diameter_mm: float = 0.0,
 ) -> None:
-    """Write one axial slice; see `create_ct_slice` for the other arguments.
-
-    Args:
-        water_diameter_mm: water equivalent diameter of the patient in mm, 0 if unknown
-    """
+    """Write one axial slice as `create_ct_slice` makes it; `water_diameter_mm` is 0 if unknown."""
     data = create_ct_slice(image, scanner, study, number, z_mm, pixel_mm)
     if water_diameter_mm:
         data.WaterEquivalentDiameter = round(water_diameter_mm, 1)
@@ -180,7 +174,6 @@ def create_ct_slice(
         image: [n, n] in HU
         number: number of the slice, from 1
         z_mm: position in mm, rising towards the head
-        pixel_mm: side of a pixel in mm
         quality_control: mark it as an image of a phantom
     """
     vendor = VENDOR_PROFILES[scanner.vendor]

@@ -68,11 +68,6 @@ def check_condition(condition: HardwareCondition) -> None:
 
 
 def ring_peak(gain_error: float, kernel: str, r_mm: float) -> float:
-    """Return the peak in HU of the ring that one faulty channel causes.
-
-    Args:
-        kernel: kernel group
-        r_mm: radius of the ring in mm
-    """
+    """Return the peak in HU of one faulty channel's ring of radius `r_mm`, for a kernel group."""
     decay = math.sqrt(50 / max(r_mm, MIN_RING_RADIUS_MM))
     return RING_AT_50_MM[kernel] * (gain_error / 0.001) * decay

@@ -18,12 +18,7 @@ MIN_FACTOR, MAX_FACTOR = 0.2, 5.0
 
 
 def measure_water_diameter(hu: npt.NDArray[Any], pixel_mm: float) -> npt.NDArray[np.float64]:
-    """Return the water equivalent diameter of each slice in mm, [B] (AAPM Report 220).
-
-    Args:
-        hu: slices [B, n, n] in HU
-        pixel_mm: side of a pixel in mm
-    """
+    """Return the water equivalent diameters [B], mm, of slices [B, n, n], HU (AAPM Report 220)."""
     area = (np.maximum(hu, -1000) / 1000 + 1).sum((1, 2), dtype=np.float64) * pixel_mm**2
     diameter: npt.NDArray[np.float64] = 2 * np.sqrt(area / math.pi)
     return diameter

@@ -99,12 +99,7 @@ class AvailableStudies:
 
 @dataclass(frozen=True)
 class AcquiredStudy:
-    """Acquisition of one study.
-
-    Attributes:
-        number: number of the arrival, -1 for an initial study
-        acquired_at: virtual time in s
-    """
+    """Acquisition of one study: `number` of the arrival (-1: initial), virtual time in s."""
 
     number: int = -1
     acquired_at: float = -math.inf
@@ -140,7 +135,6 @@ class StudyArchive:
 
     Attributes:
         initial_cohorts: "train" and "validation" -> cohort of the initial studies
-        patients: patient key -> patient
         studies: patient key -> studies, oldest first
         arrival_count: number of studies acquired during the run
         next_arrival: virtual time of the next study in s, infinite if there is none

@@ -102,7 +102,6 @@ def read_elements(path: Path, where: str, *keywords: str) -> Elements:
     """Read the elements before the pixels of any DICOM file: an image, RTSTRUCT, SEG or report.
 
     Args:
-        where: description of the file, for error messages
         keywords: the top-level elements to read; none for all. Reading ends after the last of
             them, so that long contours further on do not count towards HEADER_CAP.
 

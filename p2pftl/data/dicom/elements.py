@@ -145,11 +145,7 @@ class Elements:
         return numbers if len(numbers) == len(parts) and count in (0, len(parts)) else None
 
     def unpack(self, key: Key, layout: str) -> Any:
-        """Return the first value of a binary element, None if it is missing or malformed.
-
-        Args:
-            layout: format character of `struct`: H for US, h for SS, d for FD
-        """
+        """Return the first value of a binary element by its `struct` layout, None if unreadable."""
         raw = self.raw(key)
         if not raw or len(raw) % struct.calcsize(layout):
             return None

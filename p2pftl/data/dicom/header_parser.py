@@ -196,11 +196,7 @@ class HeaderParser:
     def _check_pixel_length(
         self, pixels: BulkData, syntax: str, per_slice: int, frames: int
     ) -> int:
-        """Return the length of the pixels in bytes, -1 if encapsulated.
-
-        Args:
-            per_slice: bytes of one uncompressed slice
-        """
+        """Return the bytes of the pixels, -1 if encapsulated; a raw slice has `per_slice` bytes."""
         if pixels.tag != PIXEL_DATA:
             problem = "pixels are floating point (7FE0,0008/0009); allowed: 16-bit integers"
             self._refuse(codes.UNSUPPORTED_BIT_LAYOUT, problem)

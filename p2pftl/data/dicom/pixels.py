@@ -71,7 +71,6 @@ def read_hounsfield(
 
     Args:
         data: file to which the pixel offset of `header` refers
-        where: description of the file, for error messages
 
     Returns:
         The image, [rows, columns] float32, and what was changed in it or is in doubt.

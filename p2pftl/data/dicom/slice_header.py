@@ -18,7 +18,6 @@ class SliceHeader:
     Attributes:
         rows, columns: size of the image in pixels
         bits_stored: bits in use per pixel, 8..16
-        signed: whether stored values are signed
         slope, intercept: HU = slope * stored value + intercept
         padding: (lowest, highest) stored value that means "no measurement", or None
         transfer_syntax: UID of the encoding

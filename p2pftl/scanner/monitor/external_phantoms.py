@@ -59,10 +59,8 @@ class PhantomCheck:
 
     Attributes:
         day: days since the first study of this scanner and protocol, None if the header has no time
-        image_count: number of images in the study
         values: median of each value: the fields of `PhantomReading`, or material -> HU
         status: pass, warn or fail, "" if it was not judged
-        reasons: why it is not a pass
         ranges: material -> lowest and highest HU allowed; None for water
     """
 
@@ -102,8 +100,6 @@ class SurrogateCheck:
 
     Attributes:
         medians: medians of air, fat and aorta, None for a tissue that was never found
-        status: pass or warn
-        reasons: why it is not a pass
     """
 
     image_count: int
@@ -121,7 +117,6 @@ def check_phantom_files(
     """Measure and judge the phantoms in files and folders.
 
     Args:
-        places: files and folders
         scanner: name under which `policy` knows the scanner, besides its model and vendor
         site: has the kernels that the site has added
 
@@ -196,7 +191,6 @@ def _measure_files(
     Return the images, and error code -> the files that could not be used.
 
     Args:
-        places: files and folders
         measure: called with the number of a file, and a slice as `measure_frames` gives it
         what: the kind of image, for error messages
         site: has the kernels that the site has added

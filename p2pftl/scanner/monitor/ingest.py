@@ -80,7 +80,6 @@ class DicomIngest:
 
     Args:
         out: folder of the twins, created if missing
-        site: rule by which the site marks images of phantoms
 
     Attributes:
         store: counts, unfinished series and pending facts

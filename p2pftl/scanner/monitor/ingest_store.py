@@ -62,7 +62,6 @@ class DeviceRecord:
 
     Attributes:
         name: name of the twin
-        vendor: manufacturer
         model: model name, None if the headers have none
         serial: keyed hash of the serial number, None if the headers have none
         anonymous: whether the headers do not identify the scanner
@@ -72,9 +71,7 @@ class DeviceRecord:
         configured_by: keyed hash of the study of that series
         last_exposure: time of the newest exposure in the log, POSIX seconds
         recorded_dose: the exam whose dose the state shows
-        images: images counted
         studies: series counted
-        phantoms: phantom images counted
         duplicates: images received more than once
         gaps: events missing from dose reports, None without a dose report
         last_header: time of the last image, POSIX seconds
@@ -126,7 +123,6 @@ class SeriesRecord:
 
     Attributes:
         name: name of the twin
-        series_summary: what its images have in common
         stage: SERIES_OPEN, SERIES_DESCRIBED or SERIES_DONE
         last_arrival: time when its last image arrived, POSIX seconds
         image: values of its first image, see `ingest._extract_image_values`
@@ -166,7 +162,6 @@ class IngestStore:
     """SQLite store of one folder of device logs; changes are saved by `commit`.
 
     Attributes:
-        salt: key of the keyed hashes
         device_records: name of the twin -> its record
 
     Raises:
@@ -259,15 +254,7 @@ class IngestStore:
     def save_file(
         self, row: int | None, inode: str, place: str, marks: tuple[int, int, int], outcome: str
     ) -> None:
-        """Store a file.
-
-        Args:
-            row: id of the file from `find_file`, None for a new one
-            inode: device and inode number
-            place: keyed hash of the path
-            marks: size in bytes, mtime and ctime in ns
-            outcome: what became of the file
-        """
+        """Store a file; `marks`: size in bytes, mtime and ctime in ns; `row` is None if new."""
         query = "INSERT OR REPLACE INTO files VALUES (?, ?, ?, ?, ?, ?, ?)"
         self._execute(query, row, inode, place, *marks, outcome)
 
@@ -422,11 +409,7 @@ class IngestStore:
         ]
 
     def remove_written_facts(self, pending: list[PendingFact], heads: Mapping[str, str]) -> None:
-        """Remove facts that are now in the device logs.
-
-        Args:
-            heads: name of the twin -> hash of the last entry of its log
-        """
+        """Remove facts that are now in the logs; `heads`: twin -> hash of its last entry."""
         self._db.executemany("DELETE FROM outbox WHERE id = ?", [(fact.id,) for fact in pending])
         for name, head in heads.items():
             self.device_records[name].head_hash = head

@@ -34,7 +34,6 @@ def measure_received_phantom(
 
     Args:
         now: time for an image that has none, POSIX seconds
-        where: name of the file for error messages
     """
     from p2pftl.scanner.readers.hounsfield_image import measure_frames
 
@@ -48,11 +47,7 @@ def measure_received_phantom(
 def measure_phantom_slice(
     hu: npt.ArrayLike, pixel_mm: float, image: AcquisitionParameters
 ) -> dict[str, Any]:
-    """Measure one image of a phantom.
-
-    Args:
-        hu: image [n, m], HU
-        pixel_mm: pixel size, mm
+    """Measure one image of a phantom, [n, m] in HU.
 
     Returns:
         JSON values: those of `analyse_phantom_image`, time `t`, `series`, the `protocol` [kV,
@@ -123,10 +118,7 @@ def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
 
 
 def combine_phantom_slices(slices: Sequence[MeasuredSlice]) -> tuple[list[PhantomScan], list[str]]:
-    """Combine the images of one study into one scan for each phantom or module and protocol.
-
-    Args:
-        slices: results of `measure_phantom_slice`
+    """Combine a study's results of `measure_phantom_slice`, one scan per phantom and protocol.
 
     Returns:
         The scans, and for each image that is in none of them the reason.

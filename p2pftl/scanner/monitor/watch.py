@@ -64,7 +64,6 @@ class SyncTotals:
 
     Attributes:
         images: images, including phantoms
-        phantoms: images of phantoms
         again: files whose content was already known
         refused: error code -> files that could not be read
         twins: name of the twin -> its images
@@ -339,14 +338,10 @@ def watch_folder(
     """Ingest the files of `folder` into the twins of `out`, until `stop`, Ctrl-C or SIGTERM.
 
     Args:
-        out: folder of the twins
         every: seconds between two polls
         series_timeout: seconds without a new image after which a series is complete
         report_timeout: seconds to wait for a dose report
         once: stop as soon as all files that are there are ingested
-        site: rule by which the site marks images of phantoms
-        stop: event that ends the watch
-        say: prints a line of text
         on_update: called with the logs of all twins after each poll; with `once` after the last
 
     Raises:

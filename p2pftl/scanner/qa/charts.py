@@ -46,12 +46,7 @@ class ChartPolicy:
 
 @dataclass(frozen=True)
 class PhantomBaseline:
-    """Average phantom of a scanner that was new or newly serviced.
-
-    Attributes:
-        mean: mean of water, HU
-        sd: geometric mean of the noise, HU
-    """
+    """Average phantom of a new or serviced scanner: mean of water, geometric mean of noise, HU."""
 
     mean: float = 0.0
     sd: float = 0.0
@@ -66,13 +61,7 @@ class PhantomBaseline:
 
 @dataclass(frozen=True)
 class ControlCharts:
-    """Values of the control charts after a day.
-
-    Attributes:
-        cusum_up: upward CUSUM of the water mean
-        cusum_down: downward CUSUM of the water mean
-        ewma: EWMA of ln(sd / baseline)
-    """
+    """The charts after a day: both CUSUMs of the water mean, the EWMA of ln(sd / baseline)."""
 
     cusum_up: float = 0.0
     cusum_down: float = 0.0

@@ -23,7 +23,6 @@ class TubeOutput:
     Attributes:
         value: output relative to that of the expected noise
         sd: standard error of `value`
-        days: number of days averaged
     """
 
     value: float
@@ -32,12 +31,7 @@ class TubeOutput:
 
 
 def estimate_tube_output(measured: Sequence[float], expected: Sequence[float]) -> TubeOutput | None:
-    """Estimate the tube output over the last seven days, None with fewer days.
-
-    Args:
-        measured: measured noise of each day, HU, oldest first
-        expected: expected noise of each day, HU, oldest first
-    """
+    """Estimate the output from the last 7 days' noise in HU, oldest first; None with fewer."""
     log_ratios = [
         math.log(wanted / seen)
         for seen, wanted in zip(measured, expected, strict=True)

@@ -60,7 +60,6 @@ def decide_transition(
 
     Args:
         state: device state that already includes this phantom
-        policy: number of repeats and length of the baseline
     """
     current, reason = state.lifecycle, "; ".join(reasons)
     has_baseline = state.get("qa.baseline.n", 0) >= policy.charts.days
@@ -137,9 +136,6 @@ def record_maintenance(
     Args:
         t: time of the service, s
         kind: one of `SERVICE_KINDS`
-        part: part that was replaced or changed
-        by: who did it
-        note: free text
         downtime_h: hours for which the scanner was out of use
 
     Raises:
@@ -155,11 +151,8 @@ def record_maintenance(
 def compute_device_quality(state: DeviceState, *, stale: bool = False) -> float:
     """Return the weight of this device's updates among its peers.
 
-    1 if the device is trusted, 0 if its updates must not be merged. 0.5 after a warning, with an
-    old phantom, and after a quarantine until the first phantom passed.
-
-    Args:
-        stale: whether the last phantom is too old
+    1 if the device is trusted, 0 if its updates must not be merged. 0.5 after a warning, with a
+    `stale` phantom, and after a quarantine until the first phantom passed.
     """
     lifecycle, status = state.lifecycle, state.get("qa.status")
     if lifecycle not in TRUSTED_STATES or status == "fail":

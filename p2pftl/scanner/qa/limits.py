@@ -17,10 +17,8 @@ class QaProtocol:
     """Scan settings that comparable phantom scans share; None if the header lacks one.
 
     Attributes:
-        kvp: tube voltage, kV
         kernel: reconstruction kernel, the vendor's name
         kernel_group: soft, standard, lung, bone or unknown
-        slice_mm: slice thickness, mm
         phantom: `WATER`, or the name of a module such as "CatPhan CTP404"
         diameter_cm: size of a water phantom, on which its noise depends; None for a module
     """
@@ -91,12 +89,7 @@ class SitePolicy(QaPolicy):
 def find_rules(
     policy: QaPolicy, names: Collection[str | None], protocol: QaProtocol | None = None
 ) -> list[LimitRule]:
-    """Return the rules that hold for a protocol of a scanner.
-
-    Args:
-        names: twin name, model and vendor of the scanner
-        protocol: the protocol, None for the scanner as a whole
-    """
+    """Return the rules for a scanner's `names` (twin, model, vendor), and `protocol` if given."""
     rules = policy.rules if isinstance(policy, SitePolicy) else ()
     return [rule for rule in rules if rule.matches(names, protocol)]
 

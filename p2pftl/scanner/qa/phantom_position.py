@@ -28,13 +28,7 @@ _DIRECTIONS = np.stack([np.sin(_ANGLES), np.cos(_ANGLES)], axis=1)  # down, righ
 
 @dataclass(frozen=True)
 class PhantomPosition:
-    """Position of the phantom in the image.
-
-    Attributes:
-        row: row of its centre, pixels
-        column: column of its centre, pixels
-        radius_mm: outer radius, mm
-    """
+    """Centre of the phantom in the image, in pixels, and its outer radius."""
 
     row: float
     column: float
@@ -47,7 +41,6 @@ class PhantomView:
 
     Attributes:
         hu: image [n, m], HU; NaN for padding
-        pixel_mm: pixel size, mm
         position: the phantom, or the field of view if the phantom fills it
         distance: distance of each pixel from the centre [n, m], mm
         free_rim: pixels [n, m] in the directions in which the rim borders on air

@@ -39,7 +39,6 @@ def measure_surrogates(hu: npt.ArrayLike, pixel_mm: float) -> SurrogateReading:
 
     Args:
         hu: image [n, n], HU; padding (see `find_padding`) counts as neither air nor tissue
-        pixel_mm: pixel size, mm
     """
     image = np.array(hu, dtype=np.float64)
     padding = find_padding(image)

@@ -59,7 +59,6 @@ def record_overdue_phantom(
     Args:
         t: present time, s
         day_s: length of a device day, s
-        policy: policy with the largest age of a phantom
     """
     state, reason = log.state, "no phantom for too long"
     overdue = qa.is_phantom_overdue(state.get("sync.last_qa"), t, day_s, policy.limits)

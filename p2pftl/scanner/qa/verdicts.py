@@ -64,8 +64,6 @@ class QaVerdict:
     """Result of judging one phantom.
 
     Attributes:
-        status: pass, warn, fail or stale
-        reasons: why it is not a pass
         charts: control charts for the next day
         baseline: baseline for the next day
         alarms: control charts in alarm
@@ -147,7 +145,6 @@ def compute_qa_freshness(last: float | None, now: float, day_s: float, limits: Q
         last: time of the last phantom, s; None if there is none
         now: present time, s
         day_s: length of a device day, s
-        limits: limits with `stale_days`
     """
     if last is None:
         return 0.0
@@ -163,12 +160,7 @@ def is_phantom_overdue(last: float | None, now: float, day_s: float, limits: QaL
 def build_qa_values(
     reading: PhantomReading, verdict: QaVerdict, t: float, sd_expected: float | None
 ) -> dict[str, Any]:
-    """Build the values of a `qa` fact for one phantom, with None in place of NaN.
-
-    Args:
-        t: time of the phantom scan, s
-        sd_expected: noise that the model predicts, HU; None if unknown
-    """
+    """Build the values of a `qa` fact, None for NaN; `t` in s, the model's `sd_expected` in HU."""
     values = {
         **{f"last.{name}": value for name, value in asdict(reading).items()},
         "last.t": t,

@@ -39,16 +39,11 @@ RING_MM = (8.0, 80.0)  # distances from the centre at which rings are measured
 
 @lru_cache(maxsize=8)
 def render_water_phantom(size: int, pixel_mm: float, diameter_mm: float) -> torch.Tensor:
-    """Render a disc of water in air, [1, n, n] float32 HU, without noise.
+    """Render a disc of water in air, [1, size, size] float32 HU, without noise.
 
     The image is computed from the analytic Fourier transform of a disc (jinc), limited to the
     frequencies of the pixel grid. Its edge is therefore exact at any pixel size, with ripples that
     disappear when the image is blurred.
-
-    Args:
-        size: pixels per side
-        pixel_mm: pixel size, mm
-        diameter_mm: diameter of the phantom, mm
     """
     down, right = np.fft.fftfreq(size, pixel_mm)[:, None], np.fft.rfftfreq(size, pixel_mm)[None]
     f, radius = np.hypot(down, right), diameter_mm / 2
@@ -71,11 +66,7 @@ def scan_water_phantom(
     *,
     images: int = 1,
 ) -> npt.NDArray[np.int16]:
-    """Simulate scans of the phantom, [B, n, n] HU.
-
-    Args:
-        images: number of scans B
-    """
+    """Simulate scans of the phantom, [images, n, n] HU."""
     true = render_water_phantom(protocol.size, protocol.pixel_mm, protocol.diameter_mm)
     acquired = simulate_acquisition(
         true.expand(images, -1, -1),
@@ -90,11 +81,7 @@ def scan_water_phantom(
 
 
 def predict_phantom_noise(protocol: PhantomProtocol, *, output: float = 1.0) -> float:
-    """Return the noise at the centre of the phantom that the model predicts, HU.
-
-    Args:
-        output: output of the tube relative to a new one
-    """
+    """Predict the noise at the centre in HU, with the tube's `output` relative to a new one."""
     scanner = replace(protocol.scanner, dose=output)
     photons = photons_in_air(scanner) * math.exp(-water_mu(protocol.kvp) * protocol.diameter_mm)
     variance = ray_variance(torch.tensor(photons, dtype=torch.float64), protocol.kvp)
@@ -108,7 +95,6 @@ def measure_water_phantom(
 
     Args:
         hu: image [n, n], HU
-        pixel_mm: pixel size, mm
         roi_mm2: area of each region, mm2
         edge_mm: distance of the outer regions from the centre, mm; at most 70 % of the radius
 

@@ -39,12 +39,7 @@ def is_dose_page(data: Elements) -> bool:
 
 
 def parse_dose_page(data: Elements, salt: Salt, site: SitePhantomRule) -> DoseReport:
-    """Parse the header of a dose page.
-
-    Args:
-        salt: key of the keyed hashes
-        site: rules of the site for phantoms and protocol names
-    """
+    """Parse the header of a dose page."""
     header = HeaderValues(data)
     study = header.hash_study(salt, "SOPInstanceUID")
     rows = [HeaderValues(item) for item in data.items("ExposureDoseSequence")]

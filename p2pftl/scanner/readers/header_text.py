@@ -178,12 +178,7 @@ def clean_modulation(text: str) -> str | None:
 
 
 def classify_reconstruction(method: str, kernel: str, vendor: Vendor) -> str | None:
-    """Return the kind of reconstruction, None if the header does not say.
-
-    Args:
-        method: ReconstructionAlgorithm of the header
-        kernel: ConvolutionKernel of the header
-    """
+    """Return the kind of reconstruction from two texts of the header, None if they do not say."""
     method = method.upper().replace("-", " ")
     if any(word in method for word in _DEEP):
         return "deep learning"

@@ -49,9 +49,6 @@ class NumericAttribute:
     """A numeric DICOM attribute and its valid range.
 
     Attributes:
-        low: smallest valid value
-        high: largest valid value
-        unit: unit, "" for none
         signed: whether the sign only gives a direction and is dropped
         private_tag: tag of a private DS element, whose `keyword` is only a name
     """
@@ -201,11 +198,6 @@ def read_frames(
 ) -> list[AcquisitionParameters]:
     """Read the acquisition parameters of each frame of a CT image.
 
-    Args:
-        where: name of the file for error messages
-        salt: key of the keyed hashes
-        site: rule by which the site marks images of phantoms
-
     Raises:
         DataError: E319 if it is not a CT slice; others as `read_dicom_header` and `parse_frames`
     """
@@ -353,11 +345,7 @@ def _detect_helical_scan(text: HeaderValues, values: Mapping[str, Any]) -> bool 
 
 
 class HeaderValues:
-    """Interpret the elements of a header as quantities, times and names.
-
-    Attributes:
-        odd_values: attributes whose values `number` left out, in words
-    """
+    """Interpret a header as quantities, times and names; `odd_values` names those left out."""
 
     def __init__(self, elements: Elements) -> None:
         self.elements, self.text = elements, elements.text
@@ -443,11 +431,7 @@ class HeaderValues:
 
 
 def parse_dicom_datetime(stamp: str, zone: timedelta = timedelta()) -> float | None:
-    """Convert a DT value to POSIX seconds, None if it is invalid.
-
-    Args:
-        zone: offset from UTC if the value has none
-    """
+    """Convert a DT value to POSIX seconds, None if invalid; `zone` holds if it names none."""
     if offset := re.search(r"[+-]\d{4}$", stamp):
         zone = _parse_utc_offset(offset[0])
     return _combine_date_and_time(stamp[:8], stamp[8:].split("+")[0].split("-")[0], zone)

@@ -28,7 +28,6 @@ def measure_frames(
     """Measure each slice of a file; of enhanced CT those are left out that show nothing to measure.
 
     Args:
-        where: name of the file for error messages
         measure: called with an image [n, m] in HU (NaN for marked padding), its pixel size in mm
             and its header values
 

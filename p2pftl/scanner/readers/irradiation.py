@@ -37,11 +37,7 @@ class IrradiationEvent:
         study: keyed hash of the study UID
         t: begin, POSIX seconds
         source: rdsr (from a dose report) or header (estimated)
-        seconds: duration, s
         loads: one for each X-ray source
-        mode: kind of scan
-        length_mm: scan length, mm
-        collimation_mm: total collimation, mm
         ctdi: CTDIvol, mGy
         dlp: dose length product, mGy cm
         ssde: size specific dose estimate, mGy
@@ -90,15 +86,7 @@ class SeriesSummary:
         study: keyed hash of the study UID
         events: keyed hashes of its irradiation event UIDs
         original: whether all images are original, not reformatted
-        helical: whether it is a spiral scan
-        kvp: tube voltage, kV
-        kernel: reconstruction kernel
-        slice_mm: slice thickness, mm
-        rotation_s: time of one rotation, s
         speed: table speed, mm/s
-        collimation_mm: total collimation, mm
-        pitch: spiral pitch factor
-        images: number of images
         t0: time of the first image, POSIX seconds
         t1: time of the last image, POSIX seconds
         z0: lowest slice position, mm

@@ -57,10 +57,7 @@ class DoseQuantity:
 
     Attributes:
         code: code of the concept name
-        name: name for messages
         units: unit without separators -> factor to the first of them, which is used here
-        low: smallest valid value
-        high: largest valid value
     """
 
     code: str
@@ -142,11 +139,6 @@ class DoseReport:
 def parse_dose_report(data: Elements, where: str, salt: Salt, site: SitePhantomRule) -> DoseReport:
     """Parse a structured report.
 
-    Args:
-        where: name of the file for error messages
-        salt: key of the keyed hashes
-        site: rules of the site for phantoms and protocol names
-
     Raises:
         DataError: E319 if it is not a CT dose report, E324 if it is too large
     """
@@ -203,13 +195,7 @@ def _identify_scanner(header: HeaderValues, root: ContentItem, salt: Salt) -> De
 def _parse_irradiation_event(
     item: ContentItem, key: str, study: str, start: float | None
 ) -> IrradiationEvent:
-    """Parse one CT Acquisition container.
-
-    Args:
-        key: keyed hash that identifies the event
-        study: keyed hash of the study UID
-        start: time for an event that has none, POSIX seconds
-    """
+    """Parse one CT Acquisition container; `start`, POSIX seconds, holds if it has no time."""
     t = item.find_datetime(_STARTED)
     mode = _MODES.get(item.find_code(_TYPE))
     sources = [child for child in item.descendants if child.code == _SOURCE] or [item]

@@ -17,12 +17,8 @@ class PatientBuild:
     """Body measurements of one synthetic patient.
 
     Attributes:
-        sex: "F" or "M"
-        age: age in years
         scale: body size relative to the average
         aspect: depth of the chest relative to its width
-        fat_mm: thickness of the fat under the skin in mm
-        muscle_mm: thickness of the muscles in mm
         heart: size of the heart relative to the average
         inspiration_hu: shift of the lung density in HU
         blood_hu: 38..50 HU without contrast agent, 150..280 HU with it at 120 kV

@@ -218,12 +218,7 @@ MAIN_BRONCHI = (
 def paint_mediastinum(
     canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, heart: Plane
 ) -> None:
-    """Paint vessels, oesophagus, heart and airways into the fat between the lungs.
-
-    Args:
-        u: level from lung apex (0) to base (1)
-        tissue: random textures of the slice
-    """
+    """Paint vessels, oesophagus, heart and airways at level `u`, from apex (0) to base (1)."""
     blood = build.blood_hu + 5 * tissue.grain
     _paint_connective_tissue(canvas, tissue)
     for vessel in GREAT_VESSELS:

@@ -45,9 +45,7 @@ class SyntheticPatient:
     the apex of the lung (0) to its base (`build.lung_mm`). CT numbers are those at `kvp` kV.
 
     Attributes:
-        pathology: lesion of the patient
         size: side of the slices in pixels
-        fov_mm: field of view in mm
         trees: vessels and bronchi
         lesions: lesions, the largest first
     """
@@ -97,11 +95,7 @@ class SyntheticPatient:
         return choose_lesion_levels(lesions, count)
 
     def render_slice(self, z_mm: float, thickness: float) -> tuple[Plane, Mask, Mask]:
-        """Render an axial slice as the mean of up to three thinner ones.
-
-        Args:
-            z_mm: position of the slice in mm
-            thickness: slice thickness in mm
+        """Render an axial slice of `thickness` mm as the mean of up to three thinner ones.
 
         Returns:
             HU [n, n] float32, lung mask and lesion mask
@@ -110,11 +104,7 @@ class SyntheticPatient:
         return hu, lung > 0.5, (lesion > 0.5) & (lung > 0.5)
 
     def render_structures(self, z_mm: float, thickness: float) -> tuple[Plane, StructureMask]:
-        """Render an axial slice and the mask of its structures.
-
-        Args:
-            z_mm: position of the slice in mm
-            thickness: slice thickness in mm
+        """Render an axial slice of `thickness` mm and the mask of its structures.
 
         Returns:
             HU [n, n] float32, and [n, n] uint8: 0, or the number of a structure in STRUCTURES,

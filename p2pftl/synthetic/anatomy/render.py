@@ -16,16 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class RenderRequest:
-    """Request for axial slices of one patient.
-
-    Attributes:
-        seed: seed of the patient
-        pathology: lesion of the patient
-        size: side of the images in pixels
-        slices: number of slices
-        thickness: slice thickness in mm
-        kvp: tube voltage in kV
-    """
+    """Request for axial slices of one patient: `size` pixels per side, `thickness` mm, `kvp` kV."""
 
     seed: int
     pathology: Pathology
@@ -42,9 +33,6 @@ class RenderedSlices:
     Attributes:
         hu: [k, n, n] float32
         levels: position of each slice in mm below the apex of the lung
-        pixel_mm: side of a pixel in mm
-        sex: "F" or "M"
-        age: age in years
     """
 
     hu: Plane

@@ -18,16 +18,7 @@ AIR_HU = -1000.0
 
 
 def interpolate_levels(u: Level, at: Sequence[float], values: Sequence[float]) -> Level:
-    """Interpolate a measure between levels.
-
-    Args:
-        u: level of the result
-        at: levels of `values`, ascending
-        values: measure at these levels
-
-    Returns:
-        A float if `u` is a float, else an array
-    """
+    """Interpolate `values` at the ascending levels `at` to level `u`, a float or an array."""
     if isinstance(u, np.ndarray):
         return np.interp(u, at, values).astype(np.float32)
     # the same result as np.interp, which takes ten times as long for a single number

@@ -52,17 +52,9 @@ class Texture:
         self.sign = generator.choice([-1.0, 1.0], 3)
 
     def sample_plane(self, z: float, n: int, fov_mm: float) -> Plane:
-        """Return the texture of an axial plane, averaged over each pixel.
+        """Return the texture [n, n] of the axial plane at `z` mm, averaged over each pixel.
 
         The texture has mean 0 and variance 1 before the averaging.
-
-        Args:
-            z: position of the plane in mm
-            n: side of the image in pixels
-            fov_mm: side of the image in mm
-
-        Returns:
-            [n, n]
         """
         cube = _make_noise_cube(self.spectrum)
         voxel = self._to_voxels(z, 2)

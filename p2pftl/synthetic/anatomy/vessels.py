@@ -31,12 +31,7 @@ STAMP_HALF_WIDTHS = (1, 2, 3, 5, 8, 13)
 
 @dataclass(frozen=True)
 class Beads:
-    """A tree as a series of overlapping balls, sorted by z.
-
-    Attributes:
-        centre: [N, 3] in mm
-        radius: [N] in mm
-    """
+    """A tree as overlapping balls, sorted by z: centres [N, 3] and radii [N] in mm."""
 
     centre: Plane
     radius: Plane

@@ -45,7 +45,6 @@ def paint_wall(canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, in
 
     Args:
         u: level from lung apex (0) to base (1)
-        tissue: random textures of the slice
         inner: outline of the chest cavity
     """
     _paint_table(canvas, build)
@@ -131,7 +130,6 @@ def _paint_bone(
         outline: outline of the bone in the window
         cortex: HU of the cortex
         marrow: HU of the marrow, a number or an image [n, n]
-        shell: thickness of the cortex in mm
     """
     canvas.paint_within(where, outline, cortex)
     inside = marrow[where] if isinstance(marrow, np.ndarray) else marrow

@@ -121,8 +121,6 @@ class SyntheticCT(PhantomSource):
 
         Args:
             samples: samples of one patient, after prepare()
-            slice_mm: slice thickness in mm
-            kvp: tube voltage in kV
 
         Raises:
             DataError: E330 if the cache was damaged since
