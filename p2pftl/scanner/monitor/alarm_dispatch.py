@@ -32,7 +32,6 @@ class AlarmDispatcher:
     Args:
         out: folder of the twins
         channels: receivers besides `say`
-        say: prints a line of text
 
     Attributes:
         alarms: conditions of all scanners at the last update

@@ -27,8 +27,6 @@ class Alarm:
     Attributes:
         scanner: name of the twin
         topic: what it is about; a later alarm of the same scanner and topic replaces it
-        kind: quarantined, verifying, failed, warning, stale or ok
-        reason: what was found
         since: when it began, as `LogCalendar` writes it
         detail: what else the reader must know, "" for nothing
     """

@@ -61,7 +61,6 @@ class DeviceRecord:
     """Stored state of one device, besides its log.
 
     Attributes:
-        name: name of the twin
         model: model name, None if the headers have none
         serial: keyed hash of the serial number, None if the headers have none
         anonymous: whether the headers do not identify the scanner

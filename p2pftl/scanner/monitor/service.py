@@ -43,7 +43,6 @@ def record_service(
         t: time of the service, POSIX seconds
         by: who did it, as a role
         part: part that was replaced or changed
-        note: free text
         downtime_h: hours for which the scanner was out of use
 
     Raises:

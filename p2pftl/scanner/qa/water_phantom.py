@@ -112,7 +112,6 @@ def measure_phantom_view(view: PhantomView, clear_mm: float) -> PhantomReading:
     """Measure a uniform phantom in a real image; air and MTF50 are NaN where they are not in view.
 
     Args:
-        view: the image with the phantom found in it
         clear_mm: radius that is free of wall, air bubble and padding, mm
     """
     position, pixel_mm = view.position, view.pixel_mm

@@ -120,8 +120,6 @@ class SimulatedScanner:
 
         Args:
             scanner: clinical protocol
-            config: workload, ageing and quality assurance
-            scheduled_faults: faults, services and protocol changes
         """
         config, scanner = config or SimulationConfig(), scanner or Scanner()
         defaults = asdict(TubeConstants())
@@ -433,11 +431,7 @@ class SimulatedScanner:
     def _change_phantom_protocol(
         self, day: float, fault: ScheduledFault, *, ends: bool = False
     ) -> None:
-        """Scan the phantom with the changed clinical protocol, which needs a new baseline.
-
-        Args:
-            ends: whether the change ends
-        """
+        """Scan the phantom with the changed clinical protocol, which needs a new baseline."""
         original = self.config.protocol if ends else None
         kernels = self.truth.scanner.kernels
         self._set_phantom_protocol(update_phantom_protocol(self.protocol, fault, kernels, original))

@@ -62,7 +62,6 @@ def simulate_fleet(
         days: device days to simulate
         phantom_days: number of last days whose water phantoms are written as DICOM to
             `out`/phantoms
-        say: prints a line of text
 
     Raises:
         UsageError: E510 if the folder cannot be written, E601 if it holds such logs

@@ -32,8 +32,6 @@ class QualityNotice:
     Attributes:
         t: virtual time, s
         metric: a key of `WATCHED_METRICS`
-        best: best value so far
-        recovered: whether it recovered, not fell
     """
 
     t: float

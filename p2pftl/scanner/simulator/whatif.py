@@ -35,7 +35,6 @@ class WhatIfQuestion:
 
     Attributes:
         dose: factor on the present tube load
-        kernel: new reconstruction kernel
         kvp: new tube voltage, kV
         slice_mm: new slice thickness, mm
         pitch: new pitch, at the same tube load per rotation
@@ -81,8 +80,6 @@ class WhatIfPrediction:
 
     Attributes:
         scanner: the changed protocol
-        before: present image quality
-        after: image quality after the change
         dose: CTDIvol relative to the present one
         wear: tube damage per exam relative to the present one
         life: remaining tube life after the change, days, None if the load is unknown

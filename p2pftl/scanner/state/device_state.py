@@ -43,7 +43,6 @@ class ValueRecord:
     Attributes:
         recorded_value: the value, None if missing
         t: time of the value, s; None if nothing was ever recorded
-        quality: measured, derived, assumed or missing
     """
 
     recorded_value: Any

@@ -119,7 +119,6 @@ class DeviceLog:
         """Read and verify a log.
 
         Args:
-            where: name of the file for error messages
             expected: hash that the last entry must have, "" if unknown
 
         Raises:

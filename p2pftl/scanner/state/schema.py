@@ -31,7 +31,6 @@ class StateField:
 
     Attributes:
         unit: unit of the value, "" for none
-        about: short description
     """
 
     unit: str

@@ -91,11 +91,7 @@ class LogCalendar:
 def format_device_state(
     state: DeviceState, *, calendar: LogCalendar = LogCalendar(), include_private: bool = False
 ) -> str:
-    """Format all known values of a device, feature by feature.
-
-    Args:
-        include_private: include `PRIVATE_PATHS`
-    """
+    """Format the known values of a device by feature; `PRIVATE_PATHS` if `include_private`."""
     reason = state.get("lifecycle.reason")
     lines = [f"{state.name}: {state.lifecycle}" + (f", {reason}" if reason else "")]
     for feature in ("attributes", *FEATURES):

@@ -82,14 +82,11 @@ class Tube:
     """State of one tube at time `t`; the totals count from its installation.
 
     Attributes:
-        wear: constants of the tube type
         t: time of this state, s
         heat_J: heat in the anode, J
         scan_s: exposure time, s
         mAs: tube load, mA s
         energy_J: energy, J
-        exposures: number of exposures
-        arcs: number of arcs
         damage: equivalent seconds of scanning
     """
 
@@ -223,7 +220,6 @@ def simulate_exposures(
     one loop over plain numbers, since a simulated life has 50,000 exposures.
 
     Args:
-        tube: the tube before the first exposure
         starts: planned start times, s, ascending
         kvp: tube voltages, kV
         ma: tube currents, mA
