@@ -78,14 +78,7 @@ class TwinSetup:
     """Inputs for building the task of one twin.
 
     Attributes:
-        name: name of the twin
-        data: classes and size of the data
         cohorts: what the data source read for it, by split ("train", "validation", "test")
-        recipe: optimizer, batches and augmentation
-        transfer: which layers are trained and shared
-        seed: seed of the run
-        compute: precision and device of the computation
-        last_round: number of the last round
         preview_path: file for a picture of results in test images, None for no picture
         make_once: returns what is stored under a key, and makes it if there is nothing yet; the
             twins of a process share it
@@ -94,7 +87,6 @@ class TwinSetup:
         receive_only: whether the twin trains and sends nothing
         knowledge: how it learns from received models, None for no distillation
         feature_cache: storage for the outputs of frozen layers
-        extra_metrics: additional metrics by key
         own_test_rows: rows of the cohort "test" that make up "own_test", in its order
     """
 
@@ -216,7 +208,6 @@ class TaskPolicy(Protocol):
         """Return the network that a saved model is loaded into; None if it cannot answer alone.
 
         Args:
-            data: classes and size of the data, and the section `model`
             seed: seed of the run, from which the network's constants were drawn
         """
         return None
@@ -349,7 +340,6 @@ class NetworkPolicy(Protocol):
 
         Args:
             cohort: training data of the twin
-            rows: rows of the cohort to use
         """
         import torch
 

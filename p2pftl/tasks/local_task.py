@@ -35,13 +35,9 @@ class LocalTask:
     """Trains a network on a twin's own data; a kind of task adds `make_objective` and `score`.
 
     Attributes:
-        name: name of the twin
         model: network; the twins of a process share it, and load their parameters when they need it
         start: parameters that every twin starts from
         cohorts: data by split ("train", "validation", "test"), unless the current data replace them
-        recipe: optimizer, batches and augmentation
-        transfer: which layers are trained and shared
-        seed: seed of the run
     """
 
     name: str
@@ -106,7 +102,6 @@ class LocalTask:
             vector: parameters that training starts with
             data: the twin's current data, with the rows that `mechanism` names
             optimizer_state: optimizer state after the last round
-            mechanism: units, sampling rate, clip and noise
             steps_spent: noisy steps so far. Seeded noise depends on it and not on the round, which
                 may be repeated after a crash: the same noise in two models would cancel.
 

@@ -53,7 +53,6 @@ def inspect_network(
     """Build the network of a run once, try it, and describe it. Imports torch (a second).
 
     Args:
-        data: classes and size of the data, and the section `model`
         knowledge: knowledge policy, which may add parameters
         recipe: how it is trained; functions of the user's own in it are tried
 

@@ -146,7 +146,6 @@ class NetworkLearner(LocalTask):
         features: cached outputs of frozen layers, shared by the twins of a process; None: no cache
         knowledge: how the twin learns from received models; needs `peer_model`
         peer_model: second network, for a received model; shared too
-        extra_metrics: additional metrics by key
         preview_path: file for a picture of results in test data, None for no picture
         last_round: round whose test draws the picture
     """

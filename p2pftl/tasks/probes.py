@@ -50,7 +50,6 @@ def record_answers(
     """Return what a twin's learner answers for the probe images. Runs in the process of the twin.
 
     Args:
-        data: classes and size of the data, and the section `model`
         task: the learner of the twin; its method `compute_outputs` is called
         vector: the model that answers
 
@@ -77,7 +76,6 @@ def measure_difference(
     """Return how far outputs for the probe images are from recorded answers; see TOLERANCE.
 
     Args:
-        policy: what the model has learnt
         recorded: from `record_answers`
         outputs: of the network, [PROBE_COUNT, ...] each
 

@@ -94,7 +94,6 @@ class Cascade(nn.Module):
 
         Args:
             proposals: boxes of the region proposal network for each image, [n, 4]
-            truth: findings of each image
             size: side of the square images in pixels
         """
         losses: dict[str, Tensor] = {}
@@ -170,7 +169,6 @@ def compute_stage_losses(
     Args:
         logits: class scores of all regions, [n, classes]
         deltas: predicted deltas of all regions, [n, 4]
-        samples: sampled regions of each image
     """
     kinds = torch.cat([sample.kinds for sample in samples])
     boxes = torch.cat([sample.boxes for sample in samples])
@@ -191,7 +189,6 @@ def refine_proposals(
 
     Args:
         deltas: predicted deltas of all regions, [n, 4]
-        samples: sampled regions of each image
         size: side of the square images in pixels
     """
     refined = []

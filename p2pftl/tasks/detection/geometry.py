@@ -98,7 +98,6 @@ def match_boxes(boxes: Tensor, truth: GroundTruth, iou: float) -> tuple[Tensor, 
 
     Args:
         boxes: boxes, [n, 4]
-        truth: findings of the image
         iou: smallest overlap (IoU) of a match
 
     Returns:

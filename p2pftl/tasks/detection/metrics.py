@@ -29,8 +29,6 @@ def compute_detection_metrics(
     """Return the metrics of the detections in some images.
 
     Args:
-        detections: detections of each image
-        truth: findings of each image
         classes: number of classes, with the background
 
     Returns:
@@ -73,9 +71,6 @@ def average_precision(
     most, if the overlap is at least the IoU. Each finding is matched once.
 
     Args:
-        detections: detections of each image
-        truth: findings of each image
-        kind: the class
         ious: smallest overlaps of a match
 
     Returns:

@@ -58,7 +58,6 @@ class Detector(FlatModule):
 
         Args:
             images: grey images in [0, 1], [B, 1, n, n]
-            truth: findings of each image
         """
         return self.network.losses(images, truth)
 

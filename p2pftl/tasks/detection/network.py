@@ -134,7 +134,6 @@ class DetectorNetwork(nn.Module):
 
         Args:
             images: grey images in [0, 1], [B, 1, n, n]
-            truth: findings of each image
         """
         self.train()
         features = self.features(images)

@@ -117,7 +117,6 @@ class SavedDetector(DetectorNetwork):
         Args:
             rows: [n, 6]: box, score and group; a score of 0 marks padding
             iou: largest overlap of two boxes that are kept
-            count: number of rows to return
         """
         apart = rows[:, :4] + rows[:, 5:] * (self.size + 1)  # groups never overlap
         kept = torch.cat((rows[nms(apart, rows[:, 4], iou)], rows.new_zeros(count, 6)))

@@ -149,7 +149,6 @@ def shift_image(
 
     Args:
         image: image, [1, n, n]
-        truth: its findings
         down: pixels to shift down
         right: pixels to shift to the right
     """

@@ -58,7 +58,6 @@ class EncoderProbe:
         The probes are fitted to the training images.
 
         Args:
-            vector: parameters with the encoder to score
             split: "validation" or "test"
 
         Returns:

@@ -22,7 +22,6 @@ def compute_partial_loss(logits: Tensor, targets: PatchTargets, balance: float =
 
     Args:
         logits: output of the network, [B, 1 + structures, ...]
-        targets: masks of the patches, and what was contoured
         balance: a voxel weighs 1 / (voxels of its class in the batch) ** balance in the
             cross-entropy
     """
