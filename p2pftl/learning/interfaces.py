@@ -58,8 +58,6 @@ class LocalTrainingResult:
         vector: all parameters after local training
         loss: mean loss over the samples seen
         samples: samples seen, repeats counted
-        steps: optimizer steps
-        trained_fraction: fraction of the parameters that was trained
         optimizer_state: optimizer state for the next round, or None
     """
 
@@ -78,7 +76,6 @@ class Task(Protocol):
     from as a list of tensors, its saved models are checked against it (`tasks/probes.py`).
 
     Attributes:
-        layout: layout of the model's parameters
         samples: training samples that the twin starts with
     """
 
@@ -156,11 +153,7 @@ class Batch:
 
 
 class DistillationLoss(Protocol):
-    """Loss for one round of local training that also learns from other models.
-
-    Attributes:
-        start: parameters that training starts with
-    """
+    """Loss for one round of local training that also learns from other models."""
 
     start: Vector
 

@@ -81,7 +81,6 @@ class Objective(Protocol):
         """Return a batch, augmented.
 
         Args:
-            rows: the training samples in it
             step: number of the step in local training, for random numbers
         """
         ...
@@ -107,7 +106,6 @@ class TrainingResult:
         vector: the whole model after local training
         loss: mean task loss over the samples as they were seen
         samples: samples seen, repeats counted
-        steps: optimizer steps
         trained: names of the parameters that may differ from the start
         optimizer_state: optimizer state for the next round; None if the recipe resets it
     """
@@ -138,12 +136,10 @@ def train_network(
 
     Args:
         network: network to compute with; its parameters are overwritten
-        start: parameters that training starts with
         plan: which parameters are trained, phase by phase
         transfer: policy that may add a term to the loss
         key: seed, twin and round
         optimizer_state: optimizer state after the last round
-        distillation: loss for learning from other models
 
     Raises:
         TrainingDiverged: E340 if the loss or the parameters are not finite

@@ -74,7 +74,6 @@ def fit_linear_discriminant(
         statistics: see the module
         classes: number of classes; one without images is never predicted
         shrink: shrinkage of the covariance, 0 to 1
-        towards: what it is shrunk towards
     """
     sums, products, counts = _unpack_statistics(statistics, classes)
     width, present = len(products), counts > 0

@@ -27,7 +27,6 @@ class Student:
     Attributes:
         model: network for the twin's model; holds no values yet
         peer_model: second network, for another model
-        recipe: optimizer, batches and augmentation
         key: seed, twin and round
         make_objective: returns the batches and the loss of the task for one of the two networks
         iterate_outputs: yields the output of `model` for all data in order, without augmentation
@@ -57,7 +56,6 @@ class DistillationPolicy(Protocol):
         """Return the loss of the next local training; call its `close` after local training.
 
         Args:
-            student: the model that learns, and its data
             teachers: at least one, sorted by name
         """
         ...

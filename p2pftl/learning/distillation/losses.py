@@ -163,7 +163,6 @@ class LinearCorrection(NoDistillation):
         """Prepare the loss for local training.
 
         Args:
-            start: parameters that training starts with
             gradient: what is added to the gradient, as long as the model
         """
         super().__init__(start)
@@ -202,7 +201,6 @@ class PeerModel:
             kl_weights: weight of the KL term in the twin's loss, and in that of the peer
             keep_peer: whether the peer becomes the twin's model after local training
             ce_weights: weight of the task's loss in the twin's loss, and in that of the peer
-            train_peer: whether the peer learns too
         """
         self.start, self.vector = student.vector, vector
         self.recipe, self.network = student.recipe, student.peer_model
@@ -289,9 +287,7 @@ class TeacherEnsemble:
         """Prepare the loss for local training.
 
         Args:
-            teachers: their models and mixing weights
             weight: weight of the KL term
-            temperature: temperature of the KL term
             features: weight of the cosine distance between embeddings
             average_logits: whether to average the teachers' logits; else the KL terms
         """

@@ -26,7 +26,6 @@ class PrototypeLoss:
         """Prepare the loss for local training.
 
         Args:
-            start: parameters that training starts with
             sums: merged result of `sum_class_embeddings`
             weight: weight of the distance beside the loss of the task
         """

@@ -62,7 +62,6 @@ class GaussianMechanism:
     """Subsampled Gaussian mechanism of one twin.
 
     Attributes:
-        privacy: the section `privacy` of the scenario
         units: rows of the training cohort for each protected unit
         sampling_rate: probability of each unit to be in a step
         noise: standard deviation of the noise, relative to `privacy.clip`
