@@ -45,8 +45,6 @@ class TrainedModel:
 
     Attributes:
         card: what the file says of itself, see docs/models.md
-        task: what it has learnt
-        data: its classes, the size of its images, and its architecture
         tensors: its parameters by name
     """
 
