@@ -143,10 +143,8 @@ class ResumePoint:
     """Checkpoint and recorded events from which a run resumes.
 
     Attributes:
-        checkpoint: the state of all participants
         events_file: the events of the run until then, and maybe more
         extendable: see `RunSaver`
-        notes: what the user should know of it
     """
 
     checkpoint: Checkpoint

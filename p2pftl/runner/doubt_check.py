@@ -21,7 +21,6 @@ class DoubtCheck:
     attack, also those that no twin can see.
 
     Args:
-        aggregator: merges the updates in each twin
         cloud_rule: merges the uploads, None for a cloud without a robust rule
         suspicion: the refusals of the same events
         distils: whether twins also learn from the models that their aggregator gives no weight

@@ -160,13 +160,10 @@ class _ScenarioRun:
 
     Attributes:
         scenario: see `run_scenario`, also for the next ones
-        view: shows the run in the terminal
         executor: carries the participants, None until it is started
-        cores: number of cores that the executor has
         has_started: whether participants have started, so the folder holds results
         federation: the federation if it is known already, after a source task
         line_prefix: text before each of the last lines
-        resume: continue the run in the folder
     """
 
     scenario: Scenario
@@ -192,10 +189,7 @@ class _ScenarioRun:
                 self.interrupts.run_cleanup(self.executor.stop)
 
     def run_source_task(self, quiet: bool) -> int:
-        """Run the source task if there is one that is not done yet.
-
-        Returns:
-            The exit code if the run ends with it, else 0.
+        """Run a pending source task; return the exit code if the run ends with it, else 0.
 
         Raises:
             P2pftlError: it cannot be run
@@ -572,7 +566,6 @@ def show_topology(
     Args:
         path: a scenario, a topology file or a GraphML file
         out: also draw it to this .svg or .png file
-        round: round whose links are drawn
         seed: seed of a random topology, None for that of the scenario
         audit: also print the rank audit of so many rounds
     """

@@ -220,10 +220,6 @@ class RunFolder:
 def check_outside_scenario(out: Path, scenario: Path, what: str) -> None:
     """Check that `out` is neither a scenario's file nor its folder.
 
-    Args:
-        out: folder to be written
-        what: what is to be written, for the message
-
     Raises:
         UsageError: E602
     """

@@ -71,7 +71,6 @@ class RunPass:
 
     Attributes:
         folder: folder of its events, models and checkpoints
-        cores: number of cores that the executor has
         show_status: shows what the run waits for
         previews: folder for pictures of the studies, None for no pictures
         resume: continue from the last checkpoint in the folder

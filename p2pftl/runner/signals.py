@@ -48,7 +48,6 @@ class InterruptHandler:
 
     Attributes:
         received_signals: numbers of the signals received so far
-        time_is_up: whether the time limit has passed
     """
 
     def __init__(self, time_limit: float | None = None) -> None:

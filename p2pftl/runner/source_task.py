@@ -34,11 +34,7 @@ from p2pftl.tasks.interfaces import DataShape
 
 @dataclass(frozen=True)
 class SourceStage:
-    """A source task and the scenario that starts from it.
-
-    Attributes:
-        target: the scenario that starts from the source task
-    """
+    """A source task and `target`, the scenario that starts from it."""
 
     target: Federation
     scenario: Scenario
@@ -222,10 +218,7 @@ class SourceStage:
 
 
 def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
-    """Return the summary of a source task's run.
-
-    Args:
-        scenario: scenario that it must be a run of
+    """Return the summary of a source task's run, which must be a run of `scenario`.
 
     Raises:
         UsageError: E619, if there is no such run, or it was degraded or interrupted
