@@ -29,11 +29,7 @@ from p2pftl.world.topology import CLOUD
 
 @dataclass(frozen=True)
 class Hosts:
-    """The hosts of some twins and the cloud.
-
-    Attributes:
-        dashboard: URL of Ray's dashboard, "" without one
-    """
+    """The hosts of some twins and the cloud, and the URL of Ray's dashboard ("" without one)."""
 
     by_name: dict[str, HostHandle]
     dashboard: str = ""

@@ -31,11 +31,7 @@ LOCAL_KEYS = ("sinks", "security", "source", "variants", "seeds", "tune")
 
 
 class Consent(Record):
-    """The operator's consent to one federation.
-
-    Attributes:
-        cards: fingerprints of the confirmed cards
-    """
+    """The operator's consent to one federation, with the fingerprints of the confirmed `cards`."""
 
     given_at: datetime
     terms: Terms

@@ -67,7 +67,6 @@ class Surroundings:
 
     Attributes:
         started: set when the first round may start
-        record: gets all events
     """
 
     folder: Path

@@ -39,7 +39,6 @@ class Node:
     Attributes:
         folder: holds its messages, saved states and records
         occupants: its twins and cloud, by name
-        record: gets their events
     """
 
     site: Site
