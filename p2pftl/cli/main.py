@@ -573,8 +573,6 @@ def _find_run_to_resume(
 
     Args:
         file: folder of the run, or a scenario that was run with --out
-        out: option --out
-        seed: option --seed
     """
     from p2pftl.runner.checkpoints import read_seed
     from p2pftl.runner.run_folder import SCENARIO_FILE
