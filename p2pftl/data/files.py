@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl import codes
+from p2pftl.cache_folder import get_cache_folder
 from p2pftl.errors import DataError
 
 HIDDEN_PREFIXES = (".", "__MACOSX")
@@ -34,7 +35,7 @@ def natural_sort_key(text: str) -> tuple[tuple[int, int, str], ...]:
 
 
 def list_files(root: str | Path, where: str = "") -> list[Path]:
-    """Return all files below `root` in natural path order, without hidden ones.
+    """Return all files below `root` in natural path order, without hidden ones and the cache.
 
     Links are followed. Dead links, pipes and devices are in the list as well, so that each can be
     named or left out: `check_regular_file` refuses them.
@@ -83,10 +84,10 @@ def _walk_folder(folder: str | Path, root: str, seen: set[tuple[int, int]]) -> I
         )
     seen.add((status.st_dev, status.st_ino))
     for entry in entries:
-        if os.path.isdir(entry.path):
-            yield from _walk_folder(entry.path, root, seen)
-        else:
+        if not os.path.isdir(entry.path):
             yield entry.path
+        elif os.path.realpath(entry.path) != os.path.realpath(get_cache_folder()):
+            yield from _walk_folder(entry.path, root, seen)
 
 
 def is_text_file(path: Path) -> bool:

@@ -147,6 +147,13 @@ def test_a_deleted_patient_leaves_no_copy_of_another_decoder(source: Dicom, cach
     assert len(list_entries(cache, "SliceDecoder")) == 7
 
 
+def test_a_cache_in_the_data_folder_is_no_data(
+    source: Dicom, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("P2PFTL_CACHE", f"{source.path}/cache")
+    assert read_all(source) == read_all(source)
+
+
 def test_only_the_owner_can_read_the_cache(source: Dicom, cache: Path) -> None:
     umask = os.umask(0)
     try:
