@@ -155,7 +155,8 @@ def _hash_upright(hu: Array, affine: Affine) -> bytes:
     from nibabel.orientations import apply_orientation, io_orientation
 
     checksum = hashlib.sha256()
-    for image in apply_orientation(hu, io_orientation(affine)).T:
+    upright = apply_orientation(hu, io_orientation(affine))  # type: ignore[no-untyped-call]
+    for image in upright.T:
         checksum.update(np.ascontiguousarray(image).data)
     return checksum.digest()
 

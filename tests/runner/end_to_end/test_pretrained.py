@@ -149,13 +149,13 @@ def test_other_seeds_and_methods_use_the_features_on_disk(folder: Path) -> None:
     first = run(folder, "first")
     files = {*folder.glob("cache/features/*/*")}
     assert files
-    assert str(folder / "cache/features") in first.out.replace("\n", "")
+    assert f"features are kept in {folder}/cache" in first.out.replace("\n", "")
     assert run(folder, "second").digest == first.digest
     run(folder, "third", seed=2, method="fedavg", knowledge="lda")
     assert {*folder.glob("cache/features/*/*")} == files
     shutil.rmtree(folder / "cache")
     assert run(folder, "fourth", feature_cache={"disk": False}).parameters == first.parameters
-    assert not (folder / "cache").exists()
+    assert not (folder / "cache/features").exists()
 
 
 NETWORK = """
