@@ -142,13 +142,14 @@ class VolumeFinder(FolderReader):
             DataError: an error in `results`; E320 for values on another scale than the others
         """
         scales = [result.scale for result in results if isinstance(result, VolumeFacts)]
-        self.scale = self.scale or expect_scale(scales, window)
+        trained, self.scale = self.scale, self.scale or expect_scale(scales, window)
         used = {}
         for k, (volume, result) in enumerate(zip(volumes, results, strict=True)):
             unit: Unit = "slices" if volume.slices else "files"
             with self.notes.skipping(unit, len(volume.slices) or 1):
                 facts = unwrap(result)
                 doubts = judge_scale(facts.scale, self.scale, window, self.assume_hu, volume.where)
+                doubts *= facts.scale != trained  # a model's window can no longer be changed
                 used[k] = facts
                 self.volume_count += 1
                 for reason in (*facts.reasons, *doubts):
