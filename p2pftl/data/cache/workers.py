@@ -32,6 +32,8 @@ Result = TypeVar("Result")
 
 BATCHES_AHEAD = 2  # for each process, so that none waits while the caller uses a result
 _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+# Else glibc releases the arrays of each image, and page faults take a fifth of the time.
+_KEEP_MEMORY = {"MALLOC_TRIM_THRESHOLD_": str(64 << 20), "MALLOC_MMAP_THRESHOLD_": str(16 << 20)}
 
 
 def map_in_processes(
@@ -96,7 +98,7 @@ class _Worker:
                 [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), *modules],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
-                env=os.environ | _ONE_THREAD | python_path,
+                env=os.environ | _ONE_THREAD | _KEEP_MEMORY | python_path,
                 start_new_session=True,  # Ctrl-C reaches only the parent, which ends this process
             )
 
