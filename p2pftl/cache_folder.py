@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
@@ -19,9 +20,22 @@ ORIGIN_FILE = "origin"  # in the folder of a decoded data set; holds its path
 
 
 def get_cache_folder(chosen: str = "") -> Path:
-    """Return the folder `chosen`, else $P2PFTL_CACHE, else ~/.cache/p2pftl."""
-    folder = chosen or os.environ.get("P2PFTL_CACHE") or "~/.cache/p2pftl"
-    return Path(os.path.expanduser(folder)).absolute()
+    """Return the folder `chosen`, else $P2PFTL_CACHE, else ~/.cache/p2pftl.
+
+    A user without a home to write to, as in many containers, gets one in the temporary folder.
+    """
+    if folder := chosen or os.environ.get("P2PFTL_CACHE"):
+        return Path(os.path.expanduser(folder)).absolute()
+    home = os.path.expanduser("~")
+    usual = Path(home, ".cache", "p2pftl").absolute()
+    if os.path.isdir(usual) or (os.path.isdir(home) and os.access(home, os.W_OK)):
+        return usual
+    temporary = Path(tempfile.gettempdir(), f"p2pftl-cache-{os.geteuid()}")
+    with suppress(OSError):
+        make_private_folder(temporary)
+        if temporary.lstat().st_uid == os.geteuid():  # anybody can have taken that name
+            return temporary
+    return usual
 
 
 def make_cache_part(part: Part, chosen: str = "") -> Path:

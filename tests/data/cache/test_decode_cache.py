@@ -154,6 +154,18 @@ def test_a_cache_in_the_data_folder_is_no_data(
     assert read_all(source) == read_all(source)
 
 
+def test_without_a_home_the_cache_is_a_private_temporary_folder(
+    source: Dicom, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("P2PFTL_CACHE")
+    monkeypatch.setenv("HOME", "/proc/none")
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    read_all(source)
+    (cache,) = tmp_path.glob("p2pftl-cache-*")
+    assert list_entries(cache)
+    assert stat.S_IMODE(cache.stat().st_mode) == 0o700
+
+
 def test_only_the_owner_can_read_the_cache(source: Dicom, cache: Path) -> None:
     umask = os.umask(0)
     try:
