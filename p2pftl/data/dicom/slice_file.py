@@ -10,29 +10,17 @@ from typing import BinaryIO
 from p2pftl import codes
 from p2pftl.data.dicom.dicom_file import (
     MULTI_FRAME_FILE_CAP,
-    PREAMBLE_BYTES,
-    begins_like_dicom,
     open_dicom_file,
     read_data_set,
     read_file_meta,
 )
-from p2pftl.data.dicom.elements import make_header_error, silence_pydicom
+from p2pftl.data.dicom.elements import make_header_error
 from p2pftl.data.dicom.file_kinds import classify_sop_class, require_image
 from p2pftl.data.dicom.header_parser import HeaderParser
 from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.errors import DataError
 from p2pftl.optional import format_install_command, list_extra_packages
-
-__all__ = [
-    "MULTI_FRAME_FILE_CAP",
-    "PREAMBLE_BYTES",
-    "begins_like_dicom",
-    "open_dicom_file",
-    "open_slices",
-    "parse_headers",
-    "silence_pydicom",
-]
 
 
 @contextmanager

@@ -17,8 +17,7 @@ from pydicom.dataset import Dataset
 from pydicom.errors import InvalidDicomError
 
 from p2pftl import codes
-from p2pftl.data.dicom.dicom_file import read_elements
-from p2pftl.data.dicom.slice_file import MULTI_FRAME_FILE_CAP, open_dicom_file
+from p2pftl.data.dicom.dicom_file import MULTI_FRAME_FILE_CAP, open_dicom_file, read_elements
 from p2pftl.data.volumes.accounts import Fate
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.geometry import Array, Geometry

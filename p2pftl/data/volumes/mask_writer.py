@@ -16,8 +16,9 @@ from pydicom.uid import generate_uid
 
 from p2pftl import __version__, codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
+from p2pftl.data.dicom.dicom_file import MULTI_FRAME_FILE_CAP, open_dicom_file
+from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.file_kinds import CT_STORAGE
-from p2pftl.data.dicom.slice_file import MULTI_FRAME_FILE_CAP, open_dicom_file, silence_pydicom
 from p2pftl.data.findings import Reason
 from p2pftl.data.volumes.dicom_masks import DAMAGES
 from p2pftl.data.volumes.geometry import Array, Geometry

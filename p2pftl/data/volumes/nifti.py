@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl import codes
-from p2pftl.data.dicom.slice_file import silence_pydicom
+from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.files import check_regular_file
 from p2pftl.data.findings import Reason
 from p2pftl.data.volumes.geometry import Affine, Array

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pftl.data.dicom.slice_file import open_dicom_file
+from p2pftl.data.dicom.dicom_file import open_dicom_file
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import DataError
 from p2pftl.rng import make_generator
