@@ -260,7 +260,7 @@ class _Shelf(Generic[Item, Facts]):
             decoded = self.decoder.decode(slot.item)
         except NotASliceError as error:
             return self.write(slot, Decoded(Fault.from_error(error)))
-        except DataError as error:  # not stored: a permission or a missing library may be mended
+        except DataError as error:  # not stored: permissions and libraries can change
             return error.with_traceback(None)
         return self.write(slot, decoded)
 
