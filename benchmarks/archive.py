@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import argparse
 import shutil
-import statistics
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -24,7 +23,7 @@ from typing import Any
 
 import yaml
 
-from benchmarks.results import figures, identity, save
+from benchmarks.results import print_medians, save
 from benchmarks.watch import Watched, watch
 from p2pftl.events import TrainingStarted
 from p2pftl.results.record import EVENTS_FILE, read_events
@@ -129,8 +128,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         for row in measure(chosen, Path(name)):
             rows.append(row)
-            medians = (f"{key} {statistics.median(part):.2f}" for key, part in figures(row).items())
-            print(*(value for _, value in identity(row)), *medians, sep="; ", flush=True)
+            print_medians(row)
     if chosen.out:
         save(chosen.out, "archive", rows)
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import statistics
 import sys
 import tempfile
 import time
@@ -31,7 +30,7 @@ from PIL import Image
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from benchmarks.results import figures, identity, save
+from benchmarks.results import print_medians, save
 from benchmarks.watch import Watched, watch
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Compute, FeatureCache, PretrainedSpec, Recipe
@@ -297,8 +296,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         for row in measure(chosen, Path(name)):
             rows.append(row)
-            medians = (f"{key} {statistics.median(part):.2f}" for key, part in figures(row).items())
-            print(*(value for _, value in identity(row)), *medians, sep="; ", flush=True)
+            print_medians(row)
     if chosen.out:
         save(chosen.out, "pretrained", rows)
 

@@ -102,6 +102,12 @@ def identity(row: Row) -> tuple[tuple[str, Any], ...]:
     )
 
 
+def print_medians(row: Row) -> None:
+    """Print what a row has measured and the median of each figure, in one line."""
+    medians = (f"{key} {statistics.median(part):.2f}" for key, part in figures(row).items())
+    print(*(value for _, value in identity(row)), *medians, sep="; ", flush=True)
+
+
 def middle(values: Sequence[float]) -> float:
     return statistics.median(values)
 
