@@ -92,6 +92,7 @@ def find_contradictions(scenario: Scenario, text: Mapping[str, Any]) -> Iterator
         Contradiction(codes.CONFLICTING_SETTINGS, *conflict)
         for conflict in find_secure_aggregation_conflicts(scenario)
     )
+    yield from _check_requirements(scenario)
     yield from _check_first_weights(scenario)
     yield from _check_training_length(text)
     yield from _check_recipe(scenario.training)
@@ -111,6 +112,15 @@ def find_contradictions(scenario: Scenario, text: Mapping[str, Any]) -> Iterator
     yield from _check_protocol_changes(scenario)
     yield from _check_crashes(scenario)
     yield from _check_twin_names(scenario, text)
+
+
+def _check_requirements(scenario: Scenario) -> Iterator[Contradiction]:
+    """Check what the policies declare in `requires`."""
+    for policy in vars(scenario).values():
+        for wanted in getattr(policy, "requires", ()):
+            if not wanted.is_met(scenario):
+                path = tuple(wanted.key.split("."))
+                yield Contradiction(wanted.code, path, wanted.because, wanted.describe_fix())
 
 
 def _check_first_weights(scenario: Scenario) -> Iterator[Contradiction]:

@@ -1,0 +1,48 @@
+"""Requirements that a policy declares on the other keys of a scenario.
+
+The core reads the attribute `requires` of every policy and never compares a policy's name, so a
+user's policy gets the same checks as a built-in one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from p2pftl import codes
+
+
+@dataclass(frozen=True)
+class Requires:
+    """A condition on one key of a scenario.
+
+    Attributes:
+        key: dotted key, such as "training.optimizer"; the error points at it. If a section on the
+            way is null, the condition holds.
+        value: the value that it must have, or a function that tells whether a value is allowed
+        because: what is wrong otherwise
+        fix: how to fix it; by default "use KEY: VALUE"
+        code: error code
+    """
+
+    key: str
+    value: Any | Callable[[Any], object]
+    because: str
+    fix: str = ""
+    code: str = codes.CONFLICTING_SETTINGS
+
+    def is_met(self, scenario: Any) -> bool:
+        """Return whether a scenario meets the condition."""
+        found = scenario
+        for name in self.key.split("."):
+            if found is None:
+                return True
+            found = getattr(found, name)
+        return bool(self.value(found) if callable(self.value) else found == self.value)
+
+    def describe_fix(self) -> str:
+        """Return how to meet the condition."""
+        words: dict[Any, str] = {None: "null", True: "true", False: "false"}
+        is_word = self.value is None or isinstance(self.value, bool)
+        return self.fix or f"use {self.key}: {words[self.value] if is_word else self.value}"
