@@ -19,7 +19,7 @@ from p2pftl.errors import ScenarioError, suggest_name
 INTERFACES = (
     "topology", "mixing", "incident", "data", "split", "task",
     "transfer", "knowledge", "aggregator", "codec", "pace", "partners", "gate", "cloud",
-    "metric", "sink", "attack",
+    "exchange", "metric", "sink", "attack",
 )  # fmt: skip
 
 

@@ -20,7 +20,7 @@ from p2pftl.protocol.security.keys import ParticipantKeys
 from p2pftl.protocol.security.signing import MessageSigner
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import Mailbox, ReceivedUpdate
-from p2pftl.protocol.transport.messages import SECURE_KINDS, Message, MessageHeader
+from p2pftl.protocol.transport.messages import ROUND_KINDS, Message, MessageHeader
 from p2pftl.world.topology import Topology
 
 
@@ -92,7 +92,7 @@ class Endpoint:
                 self.signer.verify_witnesses(message)
             check_claims(update, self.settings, self.topology, self.signer.proofs)
             update = _convert_times(update, received.sent_at)
-            if header.kind not in SECURE_KINDS:
+            if header.kind in ROUND_KINDS:
                 mailbox.check_first_of_round(update)
             check(update)
         except MessageError as error:

@@ -6,14 +6,17 @@ Policies hold no state between calls, so each can be tested with two vectors.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pftl.params import Vector
+
+if TYPE_CHECKING:
+    import networkx as nx
 
 Bytes = npt.NDArray[np.uint8]
 AggregatorState = Mapping[str, float | npt.NDArray[Any]]
@@ -202,6 +205,19 @@ class Codec(Protocol):
         ...
 
 
+@dataclass(frozen=True)
+class RawCodec:
+    """Codec for messages that an exchange reads itself: passes their bytes on unread."""
+
+    partial: ClassVar[bool] = False
+
+    def encode(self, vector: Vector, last_sent: Vector | None = None) -> npt.NDArray[np.uint8]:
+        return np.empty(0, np.uint8)
+
+    def decode(self, payload: memoryview, size: int) -> DecodedPayload:
+        return DecodedPayload(np.empty(0, np.float32), raw=np.frombuffer(payload, np.uint8))
+
+
 class Pace(Protocol):
     """Decides when a round closes and how much a late update counts.
 
@@ -290,4 +306,46 @@ class Partners(Protocol):
             neighbours: names of its neighbours, sorted
             everyone: names of all twins, sorted, with `me` among them
         """
+        ...
+
+
+@dataclass(frozen=True)
+class ExchangeCost:
+    """Predicted cost of an exchange over a whole run, without faults.
+
+    Attributes:
+        full_messages: messages that carry the shared elements
+        small_messages: all other messages
+        hops: full messages that are sent one after the other
+        description: what travels and what a twin keeps, in a few words
+        notes: advice for the user
+    """
+
+    full_messages: float
+    small_messages: float
+    hops: float
+    description: str
+    notes: tuple[str, ...] = ()
+
+
+class ExchangePolicy(Protocol):
+    """Carries values beyond a twin's neighbours (entry point `p2pftl.exchange`).
+
+    It replaces the merge of the neighbours' models by a protocol with messages of its own.
+    """
+
+    def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
+        """Return the codec of each kind of message, "update" among them, given the scenario's."""
+        ...
+
+    def build(self, twin: Any, round_trip: Callable[[str], float]) -> Any:
+        """Return the `p2pftl.protocol.twin_parts.Exchange` of a `p2pftl.protocol.twin.Twin`.
+
+        Args:
+            round_trip: returns the longest time for a small message to a twin and back, s
+        """
+        ...
+
+    def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
+        """Predict the cost of `rounds` exchanges of `payload_bytes` bytes on `graph`."""
         ...

@@ -9,8 +9,17 @@ from functools import cached_property
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.metrics import MetricSet
 from p2pftl.params import ParameterLayout
-from p2pftl.protocol.interfaces import Aggregator, Codec, Gate, Mixing, Pace, Partners
-from p2pftl.protocol.secure_aggregation.pairwise import PaddedCodec, SecureAggregation
+from p2pftl.protocol.interfaces import (
+    Aggregator,
+    Codec,
+    ExchangePolicy,
+    Gate,
+    Mixing,
+    Pace,
+    Partners,
+    RawCodec,
+)
+from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.protocol.transport.messages import SECURE_KINDS, MessageExpectation
 from p2pftl.strategies.codecs import Dense
 from p2pftl.strategies.pace import Synchronous
@@ -50,6 +59,7 @@ class ProtocolSettings:
         save_predictions: whether to record the predictions for each test image after the last round
         keep_best: whether each twin keeps its best model besides the current one
         secure_aggregation: pairwise pads on all values that twins send, None without
+        exchange: carries values beyond the neighbours, None to merge those of the neighbours
         saved_every: number of rounds from one saved state of a twin to the next
         round_seconds: least time from the start of one round to that of the next, s
         max_samples: most training samples that each twin can have; no limit for others
@@ -76,6 +86,7 @@ class ProtocolSettings:
     fine_tune: int = 0
     encrypt: bool = False
     secure_aggregation: SecureAggregation | None = None
+    exchange: ExchangePolicy | None = None
     saved_every: int = 1
     round_seconds: float = 0.0
     max_samples: Mapping[str, int] = field(default_factory=dict)
@@ -116,7 +127,9 @@ class ProtocolSettings:
         to fill gaps with.
         """
         if self.secure_aggregation:
-            return dict.fromkeys(("update", *SECURE_KINDS), PaddedCodec())
+            return dict.fromkeys(("update", *SECURE_KINDS), RawCodec())
+        if self.exchange:
+            return self.exchange.list_codecs(self.codec)
         complete = Dense() if self.codec.partial else self.codec
         return {"update": self.codec, "upload": complete, "answer": complete}
 

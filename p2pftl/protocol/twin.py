@@ -47,7 +47,7 @@ from p2pftl.protocol.privacy_budget import PrivacyBudget
 from p2pftl.protocol.security.keys import ParticipantKeys
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.mailbox import Mailbox, ReceivedUpdate
-from p2pftl.protocol.transport.messages import SECURE_KINDS, MessageHeader
+from p2pftl.protocol.transport.messages import ROUND_KINDS, MessageHeader
 from p2pftl.protocol.transport.value_checks import clip_variances
 from p2pftl.protocol.twin_parts import Behaviour, Exchange
 from p2pftl.world.topology import CLOUD, Topology
@@ -486,7 +486,7 @@ class Twin:
 
     def _check_update(self, update: ReceivedUpdate) -> None:
         self.exchange.check(update)
-        if update.header.kind not in SECURE_KINDS:
+        if update.header.kind in ROUND_KINDS:
             check_in_time(
                 update, self.current_round, self.settings, self.completed, retired=self.retired
             )
@@ -643,6 +643,22 @@ class Twin:
         """Send a message to a twin, and return the number that its receipt will have."""
         last_merged = self.last_merged.get(receiver, -1)
         return self._send(replace(header, receiver=receiver, last_merged=last_merged), payload)
+
+    def send_message(self, t: float, receiver: str, kind: str, payload: Bytes) -> int:
+        """Send a message of one of the exchange's own kinds, also between and after the rounds.
+
+        Returns:
+            The number that its receipt will have.
+        """
+        # Never a later round: the signature would prove that this twin has reached it.
+        number = self.current_round.number if self.current_round else max(0, self.completed - 1)
+        about, layout = RoundState(number, 0, False, closes=t), self.task.layout
+        ranges = self.shared_ranges or ((0, layout.size),)
+        draft = draft_message_header(
+            kind, t, about, self.settings, layout.digest, ranges, payload, 0.0, 1.0
+        )
+        header = replace(draft, sender=self.name, incarnation=self.incarnation)
+        return self.send_to(receiver, header, payload)
 
     def send_update(
         self, t: float, receivers: tuple[str, ...], payload: Bytes, age: float, mass: float

@@ -156,6 +156,7 @@ class Federation:
             keep_best=scenario.models != "none" and scenario.privacy is None,
             fine_tune=scenario.fine_tune,
             secure_aggregation=scenario.secure_aggregation,
+            exchange=scenario.exchange,
             round_seconds=scenario.live.round_seconds,
             saved_every=scenario.checkpoint.every,
             max_samples={name: studies * len(shard.train) for name, shard in self.shards.items()},

@@ -15,11 +15,11 @@ from p2pftl.scenario.parsing.overrides import (
 )
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath
 
-POLICY_KEYS = ("partners", "cloud", "transfer", "knowledge", "aggregator", "gate")
+POLICY_KEYS = ("partners", "cloud", "transfer", "knowledge", "exchange", "aggregator", "gate")
 DEFINING_KEYS = (*POLICY_KEYS, "pooled")
 """Keys by which `identify_method` tells methods apart."""
 
-_GOSSIP_ONLY_KEYS = ("aggregator", "gate", "secure_aggregation")
+_GOSSIP_ONLY_KEYS = ("exchange", "aggregator", "gate", "secure_aggregation")
 _CLOUD_LINK_KEYS = ("wait", "deadline", "links")
 _CLOSED_FORM_HEADS = ("lda", "fed3r")
 
@@ -243,7 +243,7 @@ def _get_shared_settings(values: Mapping[str, Any]) -> dict[str, Any]:
         settings["cloud.every"] = values["cloud"]["every"]
     if values["cloud"] or method.gossips:
         settings["secure_aggregation"] = "on" if values["secure_aggregation"] else "off"
-        for key in ("aggregator", "gate"):
+        for key in ("exchange", "aggregator", "gate"):
             if key not in method.keys:
                 settings[key] = _get_name(values[key]) or "none"
     return settings

@@ -254,10 +254,15 @@ class ParticipantFactory:
         return PrivacyBudget(task, planned.mechanism, planned.steps_per_crash)
 
     def _build_exchange(self, twin: Twin) -> Exchange:
-        if not self.settings.secure_aggregation:
-            return PlainExchange(twin)
-        simulated = partial(self.world.bound_round_trip, twin.name)
-        return SecureExchange(twin, lambda peer: self.round_trip or simulated(peer))
+        def bound_round_trip(peer: str) -> float:
+            return self.round_trip or self.world.bound_round_trip(twin.name, peer)
+
+        if self.settings.secure_aggregation:
+            return SecureExchange(twin, bound_round_trip)
+        if self.settings.exchange:
+            exchange: Exchange = self.settings.exchange.build(twin, bound_round_trip)
+            return exchange
+        return PlainExchange(twin)
 
     def _build_behaviour(self, twin: Twin, train: Any) -> Behaviour:
         if twin.name not in list_attackers(self.attacks):

@@ -18,7 +18,7 @@ from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import Compute
 from p2pftl.params import ParameterLayout, count_elements
 from p2pftl.policy_files import find_policy_files
-from p2pftl.protocol.interfaces import FINGERPRINT_LENGTH, DeviceStatus
+from p2pftl.protocol.interfaces import FINGERPRINT_LENGTH, DeviceStatus, ExchangePolicy
 from p2pftl.protocol.messaging import find_round_partners
 from p2pftl.protocol.secure_aggregation.pairwise import MEMBER_FORMAT, NONCE_BYTES
 from p2pftl.protocol.security.keys import KeyStore
@@ -44,7 +44,10 @@ from p2pftl.world.layout import compute_positions
 from p2pftl.world.topology import CLOUD
 
 SAMPLED_ROUNDS = 16
-POLICIES = ("transfer", "knowledge", "aggregator", "codec", "partners", "pace", "mixing", "gate")
+POLICIES = (
+    "transfer", "knowledge", "exchange", "aggregator", "codec", "partners", "pace", "mixing",
+    "gate",
+)  # fmt: skip
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -183,6 +186,8 @@ class Plan(Federation):
         lockstep = self.settings.pace.lockstep
         message_size, header_size = self._measure_message("update")
         messages_per_round = self._count_messages_per_round()
+        if self.settings.exchange and messages_per_round:
+            return self._predict_exchange_cost(self.settings.exchange, header_size)
         transit = 0.0
         if self.settings.secure_aggregation:  # the message above is the announcement
             message_size += 8 * self._count_shared(rounds - 1) + 8
@@ -218,6 +223,26 @@ class Plan(Federation):
             "message_bytes": message_size,
             "header_bytes": header_size,
             "messages": round(messages),
+        }
+
+    def _predict_exchange_cost(self, exchange: ExchangePolicy, header_size: int) -> dict[str, Any]:
+        rounds = self.scenario.rounds
+        values = np.zeros(self._count_shared(rounds - 1), np.float32)
+        payload = self.settings.codec.encode(values).nbytes
+        graph = self.topology.union_graph()
+        cost = exchange.predict_cost(graph, rounds - self.scenario.fine_tune, payload)
+        size, messages = header_size + payload, cost.full_messages + cost.small_messages
+        transit = max(self._predict_transit(a, b, size) for a, b in self._list_pairs())
+        training = max(map(self.predict_training_time, self.shards), default=0.0)
+        seconds = training * rounds + transit * cost.hops
+        return {
+            "bytes": round(cost.full_messages * payload + messages * header_size),
+            "virtual_seconds": round(max(seconds, (rounds - 1) * self.settings.round_seconds), 3),
+            "message_bytes": size,
+            "header_bytes": header_size,
+            "messages": round(messages),
+            "exchange": cost.description,
+            "notes": list(cost.notes),
         }
 
     def predict_evaluation_interval(self) -> float:

@@ -24,7 +24,15 @@ from p2pftl.learning.transfer import Trainable, Transfer
 from p2pftl.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.policy_files import PolicyFile
 from p2pftl.protocol.cloud_interfaces import Coordinator
-from p2pftl.protocol.interfaces import Aggregator, Codec, Gate, Mixing, Pace, Partners
+from p2pftl.protocol.interfaces import (
+    Aggregator,
+    Codec,
+    ExchangePolicy,
+    Gate,
+    Mixing,
+    Pace,
+    Partners,
+)
 from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.registry import get_policy_name
 from p2pftl.scanner.qa import protocol as phantoms
@@ -324,6 +332,7 @@ class Scenario:
         transfer: which layers are trained and which are shared
         knowledge: how a twin learns from the predictions or features of received models, null for
             no distillation
+        exchange: how values travel beyond the neighbours; null to merge only their models
         aggregator: how a twin merges received models into its own
         codec: how the parameters of a model are encoded for sending
         partners: which neighbours a twin sends its model to in a round
@@ -391,6 +400,7 @@ class Scenario:
         default_factory=DefaultPolicy("transfer", "full")
     )
     knowledge: Annotated[DistillationPolicy, Policy("knowledge")] | None = None
+    exchange: Annotated[ExchangePolicy, Policy("exchange")] | None = None
     aggregator: Annotated[Aggregator, Policy("aggregator")] = field(
         default_factory=DefaultPolicy("aggregator", "weighted_mean")
     )

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pftl import events
 from p2pftl.protocol import io
-from p2pftl.protocol.transport.messages import SECURE_KINDS, Message
+from p2pftl.protocol.transport.messages import ROUND_KINDS, Message
 from p2pftl.protocol.twin import Twin
 from p2pftl.simulation.event_queue import (
     CachedPayloadHash,
@@ -156,8 +156,8 @@ class SimulatedParticipant:
         neighbour, or a cloud, does not change the other transmissions.
         """
         name, header, message = self.peer.name, send.header, send.message
-        # A round has several messages of secure aggregation, each with its own draws.
-        draw = send.number if header.kind in SECURE_KINDS else header.incarnation
+        # A round has several messages of an exchange's own kinds, each with its own draws.
+        draw = header.incarnation if header.kind in ROUND_KINDS else send.number
         transit = self.world.simulate_transmission(
             name, header.receiver, header.sent_at, send.size, header.round, draw, send.patience
         )

@@ -16,7 +16,8 @@ from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.transport.messages import (
     HEADER_INTEGER_RANGES,
     MAX_HEADER_NUMBER,
-    MESSAGE_KINDS,
+    ROUND_KINDS,
+    SECURE_KINDS,
     Message,
     MessageHeader,
     hash_payload,
@@ -102,7 +103,7 @@ def _draw_field(
         )
     if name == "sha256":
         return generator.bytes(32)
-    known = MESSAGE_KINDS if name == "kind" else sorted(settings.peers)
+    known = (*ROUND_KINDS, *SECURE_KINDS) if name == "kind" else sorted(settings.peers)
     return choose(generator, (*known, "", "\x1b[2J"))
 
 

@@ -530,6 +530,7 @@ TABLES = {
     "transfer": "transfer",
     "knowledge": "knowledge",
     "gate": "gate",
+    "exchange": "exchange",
     "metrics": "metric",
     "cloud policies": "cloud",
     "data sources": "data",

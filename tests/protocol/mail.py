@@ -13,10 +13,11 @@ from p2pftl.params import Vector
 from p2pftl.protocol.interfaces import DeviceStatus
 from p2pftl.protocol.transport.mailbox import Mailbox
 from p2pftl.protocol.transport.messages import (
-    MESSAGE_KINDS,
     MESSAGE_MAGIC,
     MESSAGE_PREFIX,
     MESSAGE_VERSION,
+    ROUND_KINDS,
+    SECURE_KINDS,
     MessageExpectation,
     MessageHeader,
     hash_payload,
@@ -33,7 +34,7 @@ EXPECTED = MessageExpectation(
     "run",
     "ct-01",
     frozenset({"ct-01", "ct-02", "ct-03"}),
-    dict.fromkeys(MESSAGE_KINDS, Dense()),
+    dict.fromkeys((*ROUND_KINDS, *SECURE_KINDS), Dense()),
     LAYOUT,
 )
 

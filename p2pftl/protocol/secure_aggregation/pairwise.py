@@ -13,7 +13,7 @@ import math
 import struct
 from collections.abc import Collection, Sequence
 from dataclasses import astuple, dataclass
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 import msgpack
 import numpy as np
@@ -25,7 +25,6 @@ from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 from p2pftl import codes
 from p2pftl.errors import MessageError
 from p2pftl.params import Ranges, Vector
-from p2pftl.protocol.interfaces import DecodedPayload
 from p2pftl.protocol.security.keys import ParticipantKeys
 
 Words = npt.NDArray[np.uint64]
@@ -59,19 +58,6 @@ class SecureAggregation:
             return "too few neighbours"
         ordered = sorted(weights, reverse=True)
         return "unequal weights" if ordered[0] > self.weight_ratio * ordered[self.k - 1] else ""
-
-
-@dataclass(frozen=True)
-class PaddedCodec:
-    """Codec for secure aggregation: encodes no values, and passes bytes on unread."""
-
-    partial: ClassVar[bool] = False
-
-    def encode(self, vector: Vector, last_sent: Vector | None = None) -> npt.NDArray[np.uint8]:
-        return np.empty(0, np.uint8)
-
-    def decode(self, payload: memoryview, size: int) -> DecodedPayload:
-        return DecodedPayload(np.empty(0, np.float32), raw=np.frombuffer(payload, np.uint8))
 
 
 @dataclass(frozen=True)

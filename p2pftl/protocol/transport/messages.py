@@ -31,8 +31,9 @@ MESSAGE_MAGIC = b"P2PF"
 MESSAGE_VERSION = 2
 MESSAGE_PREFIX = struct.Struct(">4sBHQ")
 MAX_HEADER_BYTES = 4096
+ROUND_KINDS = ("update", "upload", "answer")
+"""Kinds of message that are sent once in a round; an exchange may add kinds of its own."""
 SECURE_KINDS = ("roll_call", "present", "view", "padded")  # see protocol/secure_exchange.py
-MESSAGE_KINDS = ("update", "upload", "answer", *SECURE_KINDS)
 MAX_FINGERPRINT_VALUE = 1e6
 """Upper limit for the magnitude of each number of a fingerprint; NaN fails the comparison too."""
 MAX_HEADER_NUMBER = 1e12
@@ -98,8 +99,8 @@ class MessageHeader:
     """Header of a message.
 
     Attributes:
-        kind: "update" (twin to twin), "upload" (twin to cloud) or "answer" (cloud to twin); with
-            secure aggregation also one of SECURE_KINDS (twin to twin)
+        kind: "update" (twin to twin), "upload" (twin to cloud) or "answer" (cloud to twin), or a
+            kind of the exchange (twin to twin)
         incarnation: 1, and one more for each revival of the sender
         round: round of the sender
         seq: number of the message, counted by the sender from its incarnation on
@@ -308,9 +309,7 @@ def _build_message_header(content: Mapping[str, Any]) -> MessageHeader:
             )
     device_status = _parse_device_status(content["device_status"])
     header = MessageHeader(**{**content, "device_status": device_status})
-    if header.kind not in MESSAGE_KINDS or not all(
-        content[name] in allowed for name, allowed in HEADER_INTEGER_RANGES.items()
-    ):
+    if not all(content[name] in allowed for name, allowed in HEADER_INTEGER_RANGES.items()):
         raise MessageError(codes.INVALID_MESSAGE_HEADER, "impossible value in the header")
     if not 1 <= header.samples <= 10**9:
         raise MessageError(codes.INVALID_SAMPLE_COUNT, "impossible number of samples")

@@ -59,6 +59,7 @@ def print_plan(
     for note in (
         *facts["topology"].get("notes", ()),
         *facts["model"].get("notes", ()),
+        *facts["predicted"].get("notes", ()),
         *plan.data_notes,
     ):
         screen.print(Text("note ", "yellow").append(note, "default"))
@@ -132,7 +133,9 @@ def _build_plan_overview(
     if tolerated := facts.get("robustness", {}).get("tolerates"):
         grid.add_row("robust", Text("\n".join(tolerated)))
     predicted = facts["predicted"]
-    size = "of up to" if "secure_aggregation" in facts else "of"
+    if "exchange" in predicted:
+        grid.add_row("exchange", predicted["exchange"])
+    size = "of up to" if "secure_aggregation" in facts or "exchange" in predicted else "of"
     grid.add_row(
         "predicted",
         f"{format_count(plan.rounds, 'round')}, {format_seconds(predicted['virtual_seconds'])}"
