@@ -33,6 +33,7 @@ class ParameterLayout:
             [O, I, D, H, W] as O, D, H, W, I, the order that the kernels for channels-last images
             use
         frozen: number of the model's elements that no twin trains, and that are not in the vector
+        extra: number of tensors at the end that belong to a knowledge policy, not to the model
     """
 
     names: tuple[str, ...]
@@ -41,6 +42,12 @@ class ParameterLayout:
     groups: tuple[int, ...]
     channels_last: bool = False
     frozen: int = 0
+    extra: int = 0
+
+    @property
+    def extra_names(self) -> tuple[str, ...]:
+        """Names of the tensors of a knowledge policy."""
+        return self.names[len(self.names) - self.extra :]
 
     @cached_property
     def spans(self) -> tuple[tuple[int, int], ...]:

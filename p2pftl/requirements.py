@@ -24,6 +24,7 @@ class Requires:
         because: what is wrong otherwise
         fix: how to fix it; by default "use KEY: VALUE"
         code: error code
+        unless: tells of a whole scenario whether the condition does not apply to it
     """
 
     key: str
@@ -31,9 +32,12 @@ class Requires:
     because: str
     fix: str = ""
     code: str = codes.CONFLICTING_SETTINGS
+    unless: Callable[[Any], object] | None = None
 
     def is_met(self, scenario: Any) -> bool:
         """Return whether a scenario meets the condition."""
+        if self.unless is not None and self.unless(scenario):
+            return True
         found = scenario
         for name in self.key.split("."):
             if found is None:

@@ -22,7 +22,6 @@ from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_source_task
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.strategies.knowledge.policies import StatisticsHead
 from p2pftl.strategies.partners import NoPartners
 
 BOUND_CONDITIONS = ("start", "test", "studies", "rounds")
@@ -118,7 +117,7 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
             "training.own_prior": training.own_prior,
             **({"fine_tune": scenario.fine_tune} if exchanges else {}),  # else it changes nothing
         },
-        closed_form_head=isinstance(scenario.knowledge, StatisticsHead),
+        closed_form_head=getattr(scenario.knowledge, "has_closed_form_head", False),
         links=_hash_parts(
             [scenario.links, (scenario.cloud and scenario.cloud.links) or scenario.links]
         ),

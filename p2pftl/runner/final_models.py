@@ -16,6 +16,7 @@ from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.errors import CheckpointError
+from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
 from p2pftl.learning.networks.model_file import (
     BACKBONE_FOLDER,
     encode_card,
@@ -27,20 +28,9 @@ from p2pftl.results.formatting import format_bytes
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
 from p2pftl.simulation.interfaces import ModelSource
-from p2pftl.strategies.knowledge.policies import (
-    CONTROL_PREFIX,
-    EXPERTS_PREFIX,
-    EXTENSION_PREFIXES,
-    LDA_PREFIX,
-    PROTOTYPES_PREFIX,
-    PROXY_PREFIX,
-    StatisticsHead,
-    strip_extra_layout,
-)
 from p2pftl.tasks.model_info import read_constants
 from p2pftl.tasks.probes import record_answers
 
-EXTENSION_FOLDERS = {PROXY_PREFIX: "proxy", EXPERTS_PREFIX: "experts"}
 BEST_FOLDER = "best"
 MAX_REPEATED_BYTES = 1_000_000
 """Frozen layers up to this size are in the file of each twin."""
@@ -107,7 +97,7 @@ def save_final_models(
             card = {**cards[twin], "run_digest": run_digest, "answers": recorded}
             card |= {"backbone": frozen.digest} if frozen.digest else {}
             try:
-                _save_model({**saved, **frozen.tensors}, twin, place, card)
+                _save_model(plan, {**saved, **frozen.tensors}, place / f"{twin}.safetensors", card)
             except OSError as error:
                 size = len(living) * len(models) * sum(part.nbytes for part in saved.values())
                 raise _make_disk_error(folder, size, error) from error
@@ -117,12 +107,8 @@ def save_final_models(
 def _find_compared_ranges(plan: Plan) -> Ranges:
     """Return the elements that the consensus distance is measured on."""
     last_round = plan.transfer.plan(plan.scenario.rounds - 1, plan.layout)
-    compared = (
-        name
-        for name in last_round.shared
-        if not name.startswith((PROTOTYPES_PREFIX, LDA_PREFIX, CONTROL_PREFIX))
-    )
-    return plan.layout.ranges(compared)
+    kinds = dict(zip(plan.layout.names, plan.layout.kinds, strict=True))
+    return plan.layout.ranges(name for name in last_round.shared if kinds[name] != "sum")
 
 
 def store_frozen_layers(
@@ -162,26 +148,20 @@ def _select_tensors(plan: Plan, vector: Vector, names: Set[str]) -> dict[str, Ve
 
 
 def _save_model(
-    tensors: Mapping[str, Vector], twin: str, folder: Path, card: Mapping[str, Any]
+    plan: Plan, tensors: Mapping[str, Vector], file: Path, card: Mapping[str, Any]
 ) -> None:
-    model = {
-        name: tensor for name, tensor in tensors.items() if not name.startswith(EXTENSION_PREFIXES)
-    }
-    _write_safetensors(model, folder / f"{twin}.safetensors", encode_card(card, model))
-    for prefix, subfolder in EXTENSION_FOLDERS.items():
-        part = {
-            name.removeprefix(prefix): tensor
-            for name, tensor in tensors.items()
-            if name.startswith(prefix)
-        }
-        if part:
-            _write_safetensors(part, folder / subfolder / f"{twin}.safetensors", None)
+    policy, extra = plan.settings.knowledge, frozenset(plan.layout.extra_names)
+    model = {name: tensor for name, tensor in tensors.items() if name not in extra}
+    _write_safetensors(model, file, encode_card(card, model))
+    if has_extra_parameters(policy) and policy.folder and extra & tensors.keys():
+        part = {name.removeprefix(policy.prefix): tensors[name] for name in extra & tensors.keys()}
+        _write_safetensors(part, file.parent / policy.folder / file.name, None)
 
 
 def _attach_class_head(plan: Plan, vector: Vector) -> Vector:
     """Return `vector` with the head that the twin is scored with."""
     policy = plan.settings.knowledge
-    if not isinstance(policy, StatisticsHead):
+    if not has_extra_parameters(policy):
         return vector
     layout = strip_extra_layout(plan.layout)
     model, statistics = vector[: layout.size], vector[layout.size :]

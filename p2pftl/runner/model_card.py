@@ -18,7 +18,6 @@ from p2pftl.results.suspicion import abbreviate_names
 from p2pftl.scenario.checks.attacks import describe_attacks
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
-from p2pftl.strategies.knowledge.experts import Experts
 
 
 def describe_models(plan: Plan) -> dict[str, dict[str, Any]]:
@@ -124,10 +123,9 @@ def _name_torchvision_call(plan: Plan) -> dict[str, Any] | None:
 def _list_caveats(plan: Plan) -> list[str]:
     """Return in what the file alone answers otherwise than its twin did, and who attacked it."""
     scenario = plan.scenario
+    caveat = getattr(scenario.knowledge, "caveat", "")
     caveats = {
-        "the twin answered with a mixture of heads; this is its own head alone": isinstance(
-            scenario.knowledge, Experts
-        ),
+        caveat: bool(caveat),
         "scores on the site's own patients added its class prior, which is not in this file": (
             scenario.training.own_prior
         ),

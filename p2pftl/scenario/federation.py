@@ -15,6 +15,7 @@ from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.split import ScannerSplit
 from p2pftl.errors import DataError
 from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.learning.transfer import Head
 from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
 from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
@@ -26,7 +27,6 @@ from p2pftl.scenario.pretraining import measure_backbone, pin_scenario
 from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.security import SecuritySection
-from p2pftl.strategies.knowledge.policies import StatisticsHead, has_extra_parameters
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.tasks.interfaces import DataShape
 from p2pftl.world.device_incidents import convert_to_seconds
@@ -310,9 +310,6 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
     exchanges = not isinstance(scenario.partners, NoPartners) or scenario.cloud is not None
     if not exchanges:
         scenario = replace(scenario, secure_aggregation=None)
-    knowledge: Any = scenario.knowledge
     if exchanges or not has_extra_parameters(scenario.knowledge):
         return scenario
-    if isinstance(scenario.knowledge, StatisticsHead):  # nothing is sent: no class is held back
-        return replace(scenario, knowledge=replace(knowledge, min_images_per_class=1))
-    return replace(scenario, knowledge=None)
+    return replace(scenario, knowledge=scenario.knowledge.without_exchange())

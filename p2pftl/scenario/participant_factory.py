@@ -22,6 +22,7 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.distillation.extension import extend_transfer, has_extra_parameters
 from p2pftl.learning.transfer import Trainable
 from p2pftl.metrics import ImageMetric
 from p2pftl.params import ParameterLayout
@@ -40,7 +41,6 @@ from p2pftl.scanner.simulator.faults import affects_images
 from p2pftl.scenario.checks.devices import convert_device_faults
 from p2pftl.scenario.privacy import TwinPrivacy
 from p2pftl.scenario.schema import DeviceSection
-from p2pftl.strategies.knowledge.policies import Fed3R, extend_transfer
 from p2pftl.synthetic.study_stream import Arrivals
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy, TwinSetup
 from p2pftl.world.topology import CLOUD
@@ -153,8 +153,9 @@ class ParticipantFactory:
         if self.own_classes or self.permuted_twins or not self.shards:
             return False
         knowledge = self.settings.knowledge
-        if isinstance(knowledge, Fed3R):  # later the cloud's class statistics are out of date
-            return not self.settings.has_exchange(knowledge.rounds)
+        if has_extra_parameters(knowledge) and knowledge.untrained_rounds:
+            # After these rounds the cloud's class statistics are out of date.
+            return not self.settings.has_exchange(knowledge.untrained_rounds)
         transfer = extend_transfer(self.transfer, knowledge)
         plans = [transfer.plan(r, self.layout) for r in range(self.settings.rounds)]
         return all(

@@ -16,6 +16,11 @@ from p2pftl.data.cohort import measure_target_scale
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import Compute
+from p2pftl.learning.distillation.extension import (
+    extend_transfer,
+    has_extra_parameters,
+    strip_extra_layout,
+)
 from p2pftl.params import ParameterLayout, count_elements
 from p2pftl.policy_files import find_policy_files
 from p2pftl.protocol.interfaces import FINGERPRINT_LENGTH, DeviceStatus, ExchangePolicy
@@ -33,11 +38,6 @@ from p2pftl.scenario.pretraining import describe_pretraining
 from p2pftl.scenario.privacy import TwinPrivacy, compute_max_epsilon, describe_privacy, plan_privacy
 from p2pftl.scenario.rank_audit import describe_secure_aggregation
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.knowledge.policies import (
-    extend_transfer,
-    has_extra_parameters,
-    strip_extra_layout,
-)
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.tasks.model_info import NetworkFacts, inspect_network
 from p2pftl.world.layout import compute_positions

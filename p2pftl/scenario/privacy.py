@@ -13,7 +13,7 @@ from p2pftl.learning.privacy.accounting import MAX_NOISE, compute_epsilon, find_
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy, count_steps, group_rows
 from p2pftl.params import ParameterLayout
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.knowledge.policies import Proxy
+from p2pftl.strategies.knowledge.proxy import Proxy
 from p2pftl.world.world import World
 
 

@@ -46,6 +46,7 @@ class AgeWeighted(Aggregator):
     """
 
     linear: ClassVar[bool] = True
+    reweighs: ClassVar[bool] = True
 
     def merge(
         self, own: SharedModel, updates: Sequence[WeightedUpdate]
@@ -71,6 +72,7 @@ class NeighbourhoodFedAvg(Aggregator):
     """
 
     linear: ClassVar[bool] = True
+    reweighs: ClassVar[bool] = True
 
     def merge(
         self, own: SharedModel, updates: Sequence[WeightedUpdate]

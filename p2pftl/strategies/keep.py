@@ -17,6 +17,8 @@ class KeepOwn(Aggregator):
     Used by Def-KT (Li et al. 2021).
     """
 
+    merges: ClassVar[bool] = False
+
     def merge(
         self, own: SharedModel, updates: Sequence[WeightedUpdate]
     ) -> tuple[SharedModel, dict[str, float]]:

@@ -9,15 +9,13 @@ from typing import TYPE_CHECKING
 from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Compute, ModelSpec, Recipe
+from p2pftl.learning.distillation.extension import (
+    extend_layout,
+    has_extra_parameters,
+)
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.params import ParameterLayout, Vector
 from p2pftl.policy_files import OwnFunction
-from p2pftl.strategies.knowledge.policies import (
-    EXTENSION_PREFIXES,
-    extend_layout,
-    needs_embeddings,
-    strip_extra_layout,
-)
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy
 
 if TYPE_CHECKING:
@@ -71,14 +69,15 @@ def inspect_network(
 
         try_functions(recipe, task, data)
     network = task.build_inference_network(data, 0)
-    if network is not None and knowledge is not None and needs_embeddings(knowledge):
+    if network is not None and getattr(knowledge, "uses_embeddings", False):
         check_embeddings(network, data.model)
     layout = task.get_layout(data) if network is None else network.layout
-    if strip_extra_layout(layout) != layout:
-        names = ", ".join(prefix.removesuffix(".") for prefix in EXTENSION_PREFIXES)
+    if has_extra_parameters(knowledge) and any(
+        name.startswith(knowledge.prefix) for name in layout.names
+    ):
         raise ScenarioError(
             codes.USER_CODE_FAILED,
-            f"these names of modules are reserved: {names}",
+            f"the knowledge policy has reserved this name of a module: {knowledge.prefix[:-1]}",
             where=f"model.use = {data.model.backbone}",
             fix="rename it",
         )

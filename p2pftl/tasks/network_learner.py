@@ -24,8 +24,9 @@ from p2pftl.learning.config import (
     Recipe,
     find_feature_folder,
 )
-from p2pftl.learning.distillation.interfaces import DistillationPolicy, ParameterExtension, Student
-from p2pftl.learning.distillation.losses import train_with_teachers
+from p2pftl.learning.distillation.extension import ParameterExtension
+from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
+from p2pftl.learning.distillation.losses import train_with_distillation
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import (
     CurrentData,
@@ -182,11 +183,9 @@ class NetworkLearner(LocalTask):
         if not teachers or self.knowledge is None or self.peer_model is None:
             return super().train_locally(vector, round, data, optimizer_state)
         student = self.make_student(vector, round, data, self.peer_model)
-        plan = self.training_plan(round, data)
+        plan, loss = self.training_plan(round, data), self.knowledge.build_loss(student, teachers)
         return self.summarise_training(
-            train_with_teachers(
-                student, teachers, self.knowledge, plan, self.transfer, optimizer_state
-            )
+            train_with_distillation(student, loss, plan, self.transfer, optimizer_state)
         )
 
     def make_objective(self, cohort: Any, recipe: Recipe, key: TrainingKey) -> NetworkObjective:

@@ -124,8 +124,8 @@ def test_names_of_our_own_parameters_are_reserved(beside: Path, write: Write) ->
         "    def forward(self, images):\n"
         "        return self.proxy(images)\n"
     )
-    with pytest.raises(ScenarioError, match=r"E140 .* reserved: proxy, prototypes"):
-        compile_plan(load_scenario(write(model="my_nets:Net")))
+    with pytest.raises(ScenarioError, match=r"E140 .* reserved .*: proxy"):
+        compile_plan(load_scenario(write(model="my_nets:Net", knowledge="proxy")))
 
 
 def test_policies_that_need_another_network_are_refused(beside: Path, refusal: Refusal) -> None:

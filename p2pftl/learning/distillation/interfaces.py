@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol
 
-from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.interfaces import Teacher
-from p2pftl.learning.transfer import TrainingPlan
+import numpy as np
+
+from p2pftl.learning.interfaces import Batch, Teacher
+from p2pftl.learning.transfer import Phase
 from p2pftl.params import ParameterLayout, Vector
+from p2pftl.rng import make_generator
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -61,31 +63,40 @@ class DistillationPolicy(Protocol):
         ...
 
 
-@runtime_checkable
-class ParameterExtension(Protocol):
-    """A knowledge policy with parameters of its own, behind those of the model in a twin's vector.
+class NoDistillation:
+    """No distillation loss; training only starts from other parameters. Base of the losses."""
 
-    Such a policy has its own task.
-    """
+    def __init__(self, start: Vector) -> None:
+        self.start = start
 
-    def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        """Return the layout of its parameters, with positions counted from the end of the model."""
-        ...
+    def common_depth(self, frozen: int) -> int:
+        return frozen
 
-    def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
-        """Return the training plan of a round, with the policy's parameters added.
+    def begin_phase(self, phase: Phase) -> None:
+        pass
 
-        Args:
-            plan: training plan for the model alone
-            layout: layout of the model and the policy's parameters
-        """
-        ...
+    def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
+        return loss
 
-    def equivalent_samples(self, seen: int, held: int) -> int:
-        """Return the cost of local training, in images trained on without this policy.
+    def final_vector(self, vector: Vector) -> Vector:
+        return vector
 
-        Args:
-            seen: images that training sees, repeats counted
-            held: training images of the twin
-        """
-        ...
+    def close(self) -> None:
+        pass
+
+
+def draw_teacher(student: Student, teachers: Sequence[Teacher]) -> Teacher:
+    """Return one of the teachers at random."""
+    seed, twin, round = student.key
+    return teachers[int(make_generator(seed, "tutor", twin, round).integers(len(teachers)))]
+
+
+def count_equal_groups(layout: ParameterLayout, frozen: int, vectors: Sequence[Vector]) -> int:
+    """Return how many of the first `frozen` layer groups are equal bit for bit in all `vectors`."""
+    first, *others = vectors
+    for group in range(frozen):
+        for start, stop in layout.ranges(layout.names_in_groups(group, group)):
+            own = first[start:stop].view(np.uint32)
+            if not all(np.array_equal(own, other[start:stop].view(np.uint32)) for other in others):
+                return group
+    return frozen

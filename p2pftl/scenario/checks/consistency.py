@@ -14,7 +14,8 @@ from p2pftl.data.kernel_table import BUILT_IN_KERNELS
 from p2pftl.data.sources.domains import Domains
 from p2pftl.errors import P2pftlError, suggest_name
 from p2pftl.learning.config import ModelSpec, Recipe
-from p2pftl.learning.transfer import DFedPGP, FixBN
+from p2pftl.learning.distillation.extension import has_extra_parameters
+from p2pftl.learning.transfer import DFedPGP
 from p2pftl.scanner.simulator.faults import affects_images
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.scenario.checks.attacks import find_attack_mistakes
@@ -29,8 +30,7 @@ from p2pftl.scenario.checks.task import find_task_conflicts
 from p2pftl.scenario.parsing.dataclass_forms import find_registered_name
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.aggregators import AgeWeighted, NeighbourhoodFedAvg, PushSum
-from p2pftl.strategies.knowledge.policies import StatisticsHead, has_extra_parameters
+from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.strategies.server.ifca import IFCA
 from p2pftl.strategies.server.swarm_leader import SwarmLeader
@@ -373,74 +373,13 @@ def _check_validation_metric(
 
 def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
     """Check what does not work with a knowledge policy that adds parameters to the model."""
-    knowledge, transfer = scenario.knowledge, find_registered_name("transfer", scenario.transfer)
+    knowledge = scenario.knowledge
     if not has_extra_parameters(knowledge):
         return
     name = find_registered_name("knowledge", knowledge)
     coordinator = scenario.cloud and scenario.cloud.coordinator
     model_is_private = not getattr(knowledge, "share_model", False)
-    keeps_own = find_registered_name("aggregator", scenario.aggregator) == "keep_own"
-    proxy_backbone = getattr(knowledge, "backbone", None)
-    has_noise = bool(getattr(knowledge, "noise", 0.0))
-    trains_without_batch_statistics = (
-        scenario.model.body == "squeezenet1_1"
-        or transfer in ("head", "adapters")
-        or scenario.transfer == FixBN(after=0)
-    )
     checks: tuple[tuple[KeyPath, bool, str, str], ...] = (
-        (
-            ("training",),
-            name == "scaffold"
-            and (scenario.training.optimizer != "sgd" or not scenario.training.reset_optimizer),
-            "scaffold finds the mean gradient from how far SGD moved the model in a round",
-            "use optimizer: sgd and reset_optimizer: true",
-        ),
-        (
-            ("training",),
-            name == "scaffold"
-            and bool(scenario.training.optimizer_args or scenario.training.max_gradient_norm),
-            "scaffold needs steps that are proportional to the gradient, as those of plain SGD",
-            "leave out optimizer_args and max_gradient_norm",
-        ),
-        (
-            ("transfer",),
-            name == "scaffold" and transfer in ("gradual_unfreezing", "fedrep", "dfedpgp"),
-            "scaffold needs one learning rate and the same steps for all trained layers",
-            "use another transfer policy",
-        ),
-        (
-            ("cloud", "every"),
-            name in ("scaffold", "fed3r")
-            and scenario.cloud is not None
-            and scenario.cloud.every > 1,
-            f"{name} needs the cloud's answer before the next round",
-            "use every: 1",
-        ),
-        (
-            ("aggregator",),
-            name == "fed3r" and getattr(scenario.aggregator, "requires_every_update", False),
-            "fed3r shares other parameters in its first rounds, but this aggregator needs"
-            " the same in every round",
-            "use weighted_mean",
-        ),
-        (
-            ("transfer",),
-            has_noise and not trains_without_batch_statistics,
-            "batch normalisation mixes the images of a batch, but the noise protects single images",
-            "use {use: fixbn, after: 0}, head or adapters, or model: squeezenet1_1_linear",
-        ),
-        (
-            ("knowledge", "backbone"),
-            has_noise and proxy_backbone not in (None, scenario.model.backbone),
-            "a proxy with noise must have the backbone of the private model",
-            "leave it out, or use noise: 0",
-        ),
-        (
-            ("training", "loss"),
-            has_noise and scenario.training.loss != "cross_entropy",
-            "this loss may reveal the number of images per class, which the noise does not protect",
-            "use cross_entropy",
-        ),
         (
             ("cloud", "merge"),
             isinstance(coordinator, SwarmLeader) and coordinator.merge != "mean",
@@ -452,62 +391,6 @@ def _check_extended_parameters(scenario: Scenario) -> Iterator[Contradiction]:
             isinstance(coordinator, IFCA) and model_is_private,
             f"ifca offers models to choose from, but with {name} models are not shared",
             "use another cloud policy",
-        ),
-        (
-            ("codec",),
-            isinstance(knowledge, StatisticsHead)
-            and find_registered_name("codec", scenario.codec) != "dense",
-            f"{name} inverts a matrix of the received values, which this codec rounds",
-            "use codec: dense",
-        ),
-        (
-            ("codec",),
-            getattr(scenario.codec, "partial", False),
-            f"{name} needs all shared values, but this codec sends only a part of them",
-            "use another codec",
-        ),
-        (
-            ("aggregator",),
-            name == "experts" and not keeps_own and not isinstance(scenario.partners, NoPartners),
-            "experts keeps the heads of neighbours apart, but this aggregator merges them",
-            "use aggregator: keep_own",
-        ),
-        (
-            ("cloud",),
-            name == "experts" and scenario.cloud is not None,
-            "experts keeps the heads of neighbours apart, but a cloud merges them",
-            "leave it out",
-        ),
-        (
-            ("aggregator",),
-            name != "experts" and keeps_own,
-            f"{name} needs merged updates, but keep_own merges nothing",
-            "use adopt or weighted_mean",
-        ),
-        (
-            ("aggregator",),
-            name not in ("proxy", "experts")
-            and isinstance(scenario.aggregator, AgeWeighted | NeighbourhoodFedAvg),
-            f"{name} shares sums, which this aggregator would weigh by samples or age once more",
-            "use weighted_mean",
-        ),
-        (
-            ("gate",),
-            scenario.gate is not None and model_is_private,
-            f"a gate evaluates received models, but with {name} models are not shared",
-            "leave it out",
-        ),
-        (
-            ("transfer",),
-            proxy_backbone is not None and transfer != "full",
-            "a proxy with another backbone is always shared as a whole",
-            "use full, or leave knowledge.backbone out",
-        ),
-        (
-            ("transfer",),
-            name == "prototypes" and transfer == "head",
-            "prototypes change the embeddings, but only the head is trained",
-            "use another transfer policy",
         ),
     )
     for path, wrong, problem, fix in checks:

@@ -10,10 +10,10 @@ import networkx as nx
 from p2pftl import codes
 from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.attacks.protocol import FalseRound, Silence
+from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.registry import get_policy_name
 from p2pftl.scenario.checks.attacks import Mistake
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.knowledge.policies import has_extra_parameters
 from p2pftl.strategies.pace import Synchronous
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.strategies.robust import RobustAggregator

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.protocol.secure_aggregation.pairwise import MAX_MEMBERS
 from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.scenario.parsing.dataclass_forms import find_registered_name
@@ -11,7 +12,6 @@ from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.scenario.rank_audit import iterate_senders
 from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.codecs import Dense
-from p2pftl.strategies.knowledge.policies import has_extra_parameters
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.world.topology import Topology
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.policy_files import get_policy_file
 from p2pftl.registry import find_policy, get_policy_name, list_policies
 from p2pftl.scenario.pretraining import EXAMPLE_MODEL, find_window_conflicts
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.knowledge.policies import has_extra_parameters, needs_embeddings
 from p2pftl.tasks.interfaces import Conflict, DataKind, join_names
 
 LEAVE_OUT = "leave it out"
@@ -94,7 +94,7 @@ def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
     elif has_extra_parameters(knowledge) and not has_embeddings:
         problem = f"{name} shares parameters of its own, which is for classifiers"
         yield ("knowledge",), problem, "use gcml, mutual, distil or similar"
-    elif needs_embeddings(knowledge) and not has_embeddings:
+    elif getattr(knowledge, "uses_embeddings", False) and not has_embeddings:
         problem = "embeddings are those of classifiers, and the task is another one"
         yield ("knowledge", "features"), problem, LEAVE_OUT
 

@@ -1,7 +1,4 @@
-"""SCAFFOLD: control variates against client drift in local training.
-
-See Karimireddy et al. 2020, algorithm 1. This module imports no torch.
-"""
+"""SCAFFOLD: control variates against client drift (Karimireddy et al. 2020, algorithm 1)."""
 
 from __future__ import annotations
 
@@ -9,21 +6,50 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from p2pftl.learning.config import ModelSpec, Recipe
-from p2pftl.learning.distillation.interfaces import Student
-from p2pftl.learning.interfaces import Teacher
-from p2pftl.learning.transfer import TrainingPlan
-from p2pftl.params import ParameterLayout, TensorKind
-from p2pftl.strategies.knowledge.policies import CONTROL_PREFIX
+from p2pftl.learning.distillation.extension import ParameterExtension
+from p2pftl.learning.distillation.interfaces import (
+    NoDistillation,
+    Student,
+)
+from p2pftl.learning.interfaces import (
+    Batch,
+    CurrentData,
+    DistillationLoss,
+    LocalTrainingResult,
+    OptimizerState,
+    Teacher,
+)
+from p2pftl.learning.transfer import (
+    FedRep,
+    GradualUnfreezing,
+    Phase,
+    TrainingPlan,
+)
+from p2pftl.params import (
+    ParameterLayout,
+    TensorKind,
+    Vector,
+    gather_ranges,
+    scatter_ranges,
+)
+from p2pftl.requirements import Requires
+from p2pftl.tasks.classification.extended import ExtendedParametersTask
+from p2pftl.tasks.interfaces import TwinSetup
 
 if TYPE_CHECKING:
-    from p2pftl.learning.interfaces import DistillationLoss
+    from torch import Tensor
 
-OWN_PREFIX, MEAN_PREFIX = f"{CONTROL_PREFIX}own.", f"{CONTROL_PREFIX}mean."
+    from p2pftl.learning.networks.flat_module import FlatModule
+    from p2pftl.tasks.classification.task import ClassificationTask
+
+OWN_PREFIX, MEAN_PREFIX = "control.own.", "control.mean."
 
 
 @dataclass(frozen=True)
-class Scaffold:
+class Scaffold(ParameterExtension):
     """SCAFFOLD: correct client drift in each local step with control variates.
 
     Steps go along g_i - c_i + c, where c_i is the mean gradient of the twin's last training and c
@@ -33,15 +59,40 @@ class Scaffold:
     that uploaded, without one that over the neighbourhood.
     """
 
-    share_model = True
+    prefix, share_model = "control.", True
 
-    def relative_cost(self, teachers: int) -> float:
-        return 1.0
+    @property
+    def requires(self) -> tuple[Requires, ...]:
+        return (
+            Requires(
+                "training",
+                lambda recipe: recipe.optimizer == "sgd" and recipe.reset_optimizer,
+                "scaffold finds the mean gradient from how far SGD moved the model in a round",
+                "use optimizer: sgd and reset_optimizer: true",
+            ),
+            Requires(
+                "training",
+                lambda recipe: not (recipe.optimizer_args or recipe.max_gradient_norm),
+                "scaffold needs steps that are proportional to the gradient, as those of plain SGD",
+                "leave out optimizer_args and max_gradient_norm",
+            ),
+            Requires(
+                "transfer",
+                lambda transfer: not isinstance(transfer, GradualUnfreezing | FedRep),
+                "scaffold needs one learning rate and the same steps for all trained layers",
+                "use another transfer policy",
+            ),
+            Requires(
+                "cloud.every",
+                1,
+                "scaffold needs the cloud's answer before the next round",
+                "use every: 1",
+            ),
+            *super().requires,
+        )
 
     def build_loss(self, student: Student, teachers: Sequence[Teacher]) -> DistillationLoss:
         """Return the corrected loss; the only teacher is c - c_i, as long as the model."""
-        from p2pftl.learning.distillation.losses import LinearCorrection
-
         return LinearCorrection(student.model, student.vector, teachers[0].vector)
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
@@ -60,6 +111,72 @@ class Scaffold:
 
     def equivalent_samples(self, seen: int, held: int) -> int:
         return seen
+
+    def extend_task(
+        self, task: ClassificationTask, layout: ParameterLayout, setup: TwinSetup
+    ) -> ScaffoldTask:
+        return ScaffoldTask(task, self, layout)
+
+
+@dataclass(frozen=True)
+class ScaffoldTask(ExtendedParametersTask[Scaffold]):
+    """The vector is [model | c_i | c]; the last part is c_i when it is sent, c after a merge."""
+
+    def train_locally(
+        self,
+        vector: Vector,
+        round: int,
+        data: CurrentData,
+        optimizer_state: OptimizerState | None,
+        teachers: Sequence[Teacher] = (),
+    ) -> LocalTrainingResult:
+        """Train with corrected gradients, and renew c_i.
+
+        `teachers` are ignored. While a twin adapts to a changed scanner, it trains without
+        correction.
+
+        Raises:
+            TrainingDiverged: E340
+        """
+        if data.adapt:
+            return self.train_model_only(vector, round, data, optimizer_state)
+        task = self.task
+        start, controls = self.split_vector(vector)
+        own, mean = np.split(controls, 2)
+        student = task.make_student(start, round, data, task.model)
+        correction = Teacher(task.name, mean - own, 1.0, len(student.cohort))
+        loss = self.policy.build_loss(student, [correction])
+        result = self.train_with_loss(student, loss, round, data, optimizer_state)
+        trained = task.layout.ranges(set(result.trained) - task.model.statistics)
+        gradient = (start - result.vector) / np.float32(
+            sum_step_lengths(student.recipe, result.steps)
+        )
+        own = scatter_ranges(own, trained, gather_ranges(own - mean + gradient, trained))
+        return self.join_result(result, np.tile(own, 2), result.trained)
+
+
+class LinearCorrection(NoDistillation):
+    """Adds a constant to the gradient: the loss grows by its dot product with the parameters."""
+
+    def __init__(self, model: FlatModule, start: Vector, gradient: Vector) -> None:
+        """Prepare the loss for local training.
+
+        Args:
+            gradient: what is added to the gradient, as long as the model
+        """
+        import torch
+
+        super().__init__(start)
+        self.model = model
+        self.gradients = model.named_views(torch.from_numpy(gradient).to(model.device))
+
+    def begin_phase(self, phase: Phase) -> None:
+        self.trained = [name for name in phase.trained if name in self.model.parameters]
+
+    def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
+        for name in self.trained:
+            loss = loss + (self.gradients[name] * self.model.parameters[name]).sum()
+        return loss
 
 
 def sum_step_lengths(recipe: Recipe, steps: int) -> float:

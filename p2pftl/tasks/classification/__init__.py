@@ -1,4 +1,4 @@
-"""Image classification, and its variants for the knowledge transfer methods.
+"""Image classification.
 
-May import the shared modules of `tasks`, `strategies.knowledge` and the packages below `tasks`.
+May import the shared modules of `tasks` and the packages below `tasks`.
 """

@@ -11,19 +11,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from p2pftl.learning.config import CLASSIFICATION_METRICS, Compute
-from p2pftl.learning.transfer import Trainable
+from p2pftl.learning.distillation.extension import extend_layout, has_extra_parameters
 from p2pftl.metrics import ImageMetric, MetricSet
-from p2pftl.rng import derive_seed
-from p2pftl.strategies.knowledge.experts import Experts
-from p2pftl.strategies.knowledge.policies import (
-    Fed3R,
-    LdaHead,
-    Prototypes,
-    Proxy,
-    extend_layout,
-    has_extra_parameters,
-)
-from p2pftl.strategies.knowledge.scaffold import Scaffold
 from p2pftl.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
     DataKind,
@@ -39,7 +28,6 @@ if TYPE_CHECKING:
     from p2pftl.data.cohort import Cohort
     from p2pftl.learning.interfaces import Task
     from p2pftl.learning.networks.flat_module import FlatModule
-    from p2pftl.tasks.classification.task import ClassificationTask
 
 
 @dataclass(frozen=True)
@@ -107,7 +95,6 @@ class Classification(NetworkTask):
         return tabulate_classes(compute_answers(network, cohort), card["classes"])
 
     def build_task(self, setup: TwinSetup) -> Task:
-        from p2pftl.tasks.classification.extended import ExtendedParametersTask
         from p2pftl.tasks.classification.task import ClassificationTask
         from p2pftl.tasks.network_learner import list_learner_fields
 
@@ -116,11 +103,13 @@ class Classification(NetworkTask):
             classes=len(setup.data.classes),
             own_test_rows=setup.own_test_rows,
         )
-        extended = _extend_task(task, setup)
-        if not isinstance(extended, ExtendedParametersTask):
-            return extended
+        if not has_extra_parameters(setup.knowledge):
+            return task
+        layout = extend_layout(task.layout, setup.data.model, setup.knowledge)
+        extended = setup.knowledge.extend_task(task, layout, setup)
         start = setup.make_once("extended start", extended.initial_parameters)
-        return replace(extended, start=start)
+        shared: Task = replace(extended, start=start)
+        return shared
 
 
 def tabulate_classes(logits: Tensor, classes: Sequence[str]) -> dict[str, list[Any]]:
@@ -128,46 +117,3 @@ def tabulate_classes(logits: Tensor, classes: Sequence[str]) -> dict[str, list[A
     shares = logits.double().softmax(1)
     columns = {f"p({name})": shares[:, k].tolist() for k, name in enumerate(classes)}
     return {"prediction": [classes[k] for k in shares.argmax(1)], **columns}
-
-
-def _extend_task(task: ClassificationTask, setup: TwinSetup) -> Task:
-    """Return the task with the extra parameters of the knowledge policy, if it has any."""
-    policy, spec = setup.knowledge, setup.data.model
-    if not has_extra_parameters(policy):
-        return task
-    layout = extend_layout(task.layout, spec, policy)
-    if isinstance(policy, Proxy):
-        from p2pftl.learning.networks.build import build_model
-        from p2pftl.tasks.classification.proxy import ProxyTask
-
-        seed = derive_seed(setup.seed, "proxy")
-        # A proxy with the model's architecture is trained as the model is, another one as a whole.
-        trainable = Trainable() if policy.backbone else setup.data.trainable
-        arguments = policy.proxy_spec(spec), task.classes, seed, setup.compute, trainable
-        network = setup.make_once(
-            "proxy", lambda: build_model(*arguments).share_constants(task.model)
-        )
-        return ProxyTask(
-            task, policy, layout, network, setup.make_once("first proxy", network.to_vector)
-        )
-    if isinstance(policy, Prototypes):
-        from p2pftl.tasks.classification.prototypes import PrototypeTask
-
-        return PrototypeTask(task, policy, layout)
-    if isinstance(policy, Fed3R):
-        from p2pftl.tasks.classification.fed3r import Fed3RTask
-
-        return Fed3RTask(task, policy, layout)
-    if isinstance(policy, Experts):
-        from p2pftl.tasks.classification.experts import ExpertsTask
-
-        return ExpertsTask(task, policy, layout)
-    if isinstance(policy, Scaffold):
-        from p2pftl.tasks.classification.scaffold import ScaffoldTask
-
-        return ScaffoldTask(task, policy, layout)
-    if isinstance(policy, LdaHead):
-        from p2pftl.tasks.classification.lda import LdaTask
-
-        return LdaTask(task, policy, layout)
-    return task

@@ -12,7 +12,7 @@ import pytest
 from p2pftl import events
 from p2pftl.learning.config import FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.learning.distillation.losses import train_with_teachers
+from p2pftl.learning.distillation.losses import train_with_distillation
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import Teacher
 from p2pftl.learning.networks.build import build_model
@@ -20,7 +20,9 @@ from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.keep import KeepOwn
-from p2pftl.strategies.knowledge.policies import Distil, Mutual, Similar
+from p2pftl.strategies.knowledge.distil import Distil
+from p2pftl.strategies.knowledge.mutual import Mutual
+from p2pftl.strategies.knowledge.similar import Similar
 from p2pftl.strategies.pairs import DisjointPairs
 from p2pftl.strategies.partners import AllNeighbours, NoPartners
 from p2pftl.tasks.classification.task import ClassificationTask
@@ -123,8 +125,9 @@ def test_the_training_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path
     second = {}
     for name in NAMES:
         tutors = [Teacher(peer, first[peer], 0.25, 16) for peer in NAMES if peer != name]
-        second[name] = train_with_teachers(
-            pupil(name, first[name], 1), tutors, knowledge, lesson, Full()
+        student = pupil(name, first[name], 1)
+        second[name] = train_with_distillation(
+            student, knowledge.build_loss(student, tutors), lesson, Full()
         ).vector
     outcome = play(make_distilling_run(knowledge, rounds=2), tmp_path)
     assert all(outcome.vectors[name].tobytes() == second[name].tobytes() for name in NAMES)

@@ -17,6 +17,7 @@ from safetensors.numpy import load_file
 from p2pftl import events
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.torch_setup import prepare_torch
@@ -25,11 +26,10 @@ from p2pftl.protocol.transport.messages import read_message_header
 from p2pftl.scenario.load import load_scenario
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.strategies.keep import ReplaceOwn
-from p2pftl.strategies.knowledge.policies import LdaHead, Prototypes, Proxy, extend_layout
+from p2pftl.strategies.knowledge.lda import LdaHead, LdaTask
+from p2pftl.strategies.knowledge.prototypes import Prototypes, PrototypeTask
+from p2pftl.strategies.knowledge.proxy import Proxy, ProxyTask
 from p2pftl.strategies.partners import AllNeighbours, NoPartners, OnePeerExponential
-from p2pftl.tasks.classification.lda import LdaTask
-from p2pftl.tasks.classification.prototypes import PrototypeTask
-from p2pftl.tasks.classification.proxy import ProxyTask
 from p2pftl.world.incidents import Crash
 from p2pftl.world.topologies import Complete
 from tests.history import check_history

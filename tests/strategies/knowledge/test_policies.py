@@ -9,15 +9,13 @@ from torch.nn.functional import cross_entropy, log_softmax, nll_loss, softmax
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec, Recipe
-from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.learning.distillation.losses import (
-    EmbeddingHook,
+from p2pftl.learning.distillation.interfaces import (
+    DistillationPolicy,
     NoDistillation,
-    compute_contrastive_loss,
-    compute_kl_loss,
-    compute_similarity_weights,
+    Student,
     count_equal_groups,
 )
+from p2pftl.learning.distillation.losses import EmbeddingHook, compute_kl_loss
 from p2pftl.learning.interfaces import Batch, DistillationLoss, Teacher
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
@@ -26,7 +24,10 @@ from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import mark_possible_classes
 from p2pftl.learning.transfer import Full, Head, Phase
 from p2pftl.params import Vector, weighted_sum
-from p2pftl.strategies.knowledge.policies import Distil, Mutual, Similar
+from p2pftl.strategies.knowledge.distil import Distil
+from p2pftl.strategies.knowledge.gcml import compute_contrastive_loss
+from p2pftl.strategies.knowledge.mutual import Mutual
+from p2pftl.strategies.knowledge.similar import Similar, compute_similarity_weights
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_student
 

@@ -13,7 +13,10 @@ from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.interfaces import CurrentData, Task, Teacher
 from p2pftl.learning.transfer import Full
 from p2pftl.params import Vector
-from p2pftl.strategies.knowledge.policies import GCML, Distil, Mutual, Similar
+from p2pftl.strategies.knowledge.distil import Distil
+from p2pftl.strategies.knowledge.gcml import GCML
+from p2pftl.strategies.knowledge.mutual import Mutual
+from p2pftl.strategies.knowledge.similar import Similar
 from p2pftl.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.tasks.segmentation.policy import Segmentation
 from tests.tasks.segmentation.spheres import STRUCTURES, make_spheres

@@ -6,15 +6,14 @@ import numpy as np
 import pytest
 
 from p2pftl.learning.config import Recipe
+from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.transfer import FixBN
 from p2pftl.params import Vector
-from p2pftl.strategies.knowledge.policies import extend_layout
-from p2pftl.strategies.knowledge.scaffold import Scaffold, sum_step_lengths
-from p2pftl.tasks.classification.scaffold import ScaffoldTask
+from p2pftl.strategies.knowledge.scaffold import Scaffold, ScaffoldTask, sum_step_lengths
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier
-from tests.tasks.classification.test_lda import COHORTS, MODEL, SPEC, START
+from tests.strategies.knowledge.test_lda import COHORTS, MODEL, SPEC, START
 
 SIZE, NOW = len(START), CurrentData()
 

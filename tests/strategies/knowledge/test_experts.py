@@ -13,17 +13,17 @@ from safetensors.numpy import load_file
 
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import Recipe
+from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import Teacher
 from p2pftl.learning.transfer import Head
 from p2pftl.scenario.load import load_scenario
-from p2pftl.strategies.knowledge.experts import Experts
-from p2pftl.strategies.knowledge.policies import Fed3R, extend_layout
-from p2pftl.tasks.classification.experts import ExpertsTask, attend_to_experts, mix_experts
+from p2pftl.strategies.knowledge.experts import Experts, ExpertsTask, attend_to_experts, mix_experts
+from p2pftl.strategies.knowledge.fed3r import Fed3R
 from tests.learning.classifiers import build_classifier
 from tests.runner.end_to_end.test_equal_conditions import SKEWED, run_skewed
 from tests.runs import write_scenario
-from tests.tasks.classification.test_fed3r import NOW, closed
-from tests.tasks.classification.test_lda import COHORTS, MODEL, SPEC, START
+from tests.strategies.knowledge.test_fed3r import NOW, closed
+from tests.strategies.knowledge.test_lda import COHORTS, MODEL, SPEC, START
 
 
 def build_experts(policy: Experts) -> ExpertsTask:

@@ -11,12 +11,8 @@ from torch.nn.functional import cross_entropy
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.distillation.extension import extend_layout, strip_extra_layout
 from p2pftl.learning.distillation.losses import EmbeddingHook, compute_embeddings
-from p2pftl.learning.distillation.prototypes import (
-    PrototypeLoss,
-    compute_prototypes,
-    sum_class_embeddings,
-)
 from p2pftl.learning.interfaces import Batch, CurrentData
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model, get_model_layout
@@ -25,8 +21,13 @@ from p2pftl.learning.transfer import FedPer, Full, Transfer
 from p2pftl.params import Vector, count_elements
 from p2pftl.protocol.interfaces import SharedModel, WeightedUpdate
 from p2pftl.strategies.aggregators import WeightedMean
-from p2pftl.strategies.knowledge.policies import Prototypes, extend_layout, strip_extra_layout
-from p2pftl.tasks.classification.prototypes import PrototypeTask
+from p2pftl.strategies.knowledge.prototypes import (
+    PrototypeLoss,
+    Prototypes,
+    PrototypeTask,
+    compute_prototypes,
+    sum_class_embeddings,
+)
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier, uncached
 

@@ -18,6 +18,7 @@ from p2pftl.learning.distillation.class_statistics import (
     get_class_counts,
     set_head_from_statistics,
 )
+from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.distillation.losses import EmbeddingHook, compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.backbones import BACKBONES
@@ -25,8 +26,7 @@ from p2pftl.learning.networks.build import build_model, get_model_layout
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head
 from p2pftl.params import Vector
-from p2pftl.strategies.knowledge.policies import LdaHead, extend_layout
-from p2pftl.tasks.classification.lda import LdaTask
+from p2pftl.strategies.knowledge.lda import LdaHead, LdaTask
 from p2pftl.tasks.model_info import check_embeddings
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier, uncached

@@ -10,13 +10,13 @@ from p2pftl.learning.distillation.class_statistics import (
     compute_class_statistics,
     fit_ridge_regression,
 )
+from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.transfer import Full
-from p2pftl.strategies.knowledge.policies import Fed3R, extend_layout
-from p2pftl.tasks.classification.fed3r import Fed3RTask
+from p2pftl.strategies.knowledge.fed3r import Fed3R, Fed3RTask
 from tests.learning.classifiers import build_classifier, uncached
-from tests.tasks.classification.test_lda import COHORTS, MODEL, RECIPE, SPEC, START, points
+from tests.strategies.knowledge.test_lda import COHORTS, MODEL, RECIPE, SPEC, START, points
 
 STATISTICS = ("lda.sum", "lda.product", "lda.count")
 NOW = CurrentData()

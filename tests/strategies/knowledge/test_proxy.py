@@ -10,21 +10,19 @@ import torch
 from torch.nn.functional import log_softmax, nll_loss
 
 from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.distillation.extension import (
+    extend_layout,
+    extend_transfer,
+    has_extra_parameters,
+    strip_extra_layout,
+)
 from p2pftl.learning.interfaces import CurrentData, TrainingDiverged
 from p2pftl.learning.networks.build import build_model, get_model_layout
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import FedPer, Full, Head, Transfer
 from p2pftl.params import Vector
-from p2pftl.strategies.knowledge.policies import (
-    PROXY_PREFIX,
-    Proxy,
-    extend_layout,
-    extend_transfer,
-    has_extra_parameters,
-    strip_extra_layout,
-)
-from p2pftl.tasks.classification.proxy import ProxyTask
+from p2pftl.strategies.knowledge.proxy import Proxy, ProxyTask
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier, fit_model
 
@@ -114,7 +112,7 @@ def test_the_layout_is_the_models_with_a_proxy_behind_and_the_first_vector_both_
     task = proxied()
     assert task.layout.names == (
         *MODEL.layout.names,
-        *(PROXY_PREFIX + name for name in MODEL.layout.names),
+        *(Proxy.prefix + name for name in MODEL.layout.names),
     )
     assert strip_extra_layout(task.layout) == MODEL.layout
     assert [half.tobytes() for half in halves(task.initial_parameters())] == [
@@ -131,7 +129,7 @@ def test_what_travels_is_of_the_proxy_alone_as_the_transfer_policy_says_of_the_m
 ) -> None:
     task = proxied(transfer=transfer)
     shared = task.workload(0, CurrentData()).shared
-    assert shared == tuple(PROXY_PREFIX + name for name in transfer.plan(0, MODEL.layout).shared)
+    assert shared == tuple(Proxy.prefix + name for name in transfer.plan(0, MODEL.layout).shared)
     assert extend_transfer(transfer, Proxy()).plan(0, task.layout).shared == shared
 
 
@@ -151,7 +149,7 @@ def test_a_proxy_of_another_backbone_is_trained_and_shared_as_a_whole() -> None:
     task = proxied(Proxy(backbone="squeezenet1_1"))
     theirs = get_model_layout(ModelSpec("squeezenet1_1"), 2)
     assert task.workload(0, CurrentData()).shared == tuple(
-        PROXY_PREFIX + name for name in theirs.names
+        Proxy.prefix + name for name in theirs.names
     )
     learnt = task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
     assert len(learnt) == MODEL.layout.size + theirs.size

@@ -11,7 +11,6 @@ import pytest
 
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import ModelSpec, Recipe
-from p2pftl.learning.distillation.dp_sgd import DPSGDPeerModel
 from p2pftl.learning.distillation.losses import PeerModel, train_with_distillation
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.privacy.accounting import compute_epsilon, compute_renyi_divergence
@@ -21,7 +20,8 @@ from p2pftl.learning.transfer import FedRep, FixBN, Head, Transfer
 from p2pftl.params import Vector
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.strategies.knowledge.policies import Proxy
+from p2pftl.strategies.knowledge.proxy import Proxy
+from p2pftl.strategies.knowledge.proxy_dp_sgd import DPSGDPeerModel
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_student
 from tests.scenario.conftest import text

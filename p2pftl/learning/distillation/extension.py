@@ -1,0 +1,187 @@
+"""Knowledge policies that append parameters of their own to the model. Imports no torch."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, TypeGuard
+
+from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.distillation.interfaces import NoDistillation, Student
+from p2pftl.learning.interfaces import DistillationLoss, Teacher
+from p2pftl.learning.transfer import TrainingPlan, Transfer
+from p2pftl.params import ParameterLayout, TensorKind, Vector
+from p2pftl.registry import get_policy_name
+from p2pftl.requirements import Requires
+
+
+class ParameterExtension(ABC):
+    """A knowledge policy with parameters of its own, behind those of the model in a twin's vector.
+
+    Attributes:
+        prefix: what the names of its parameters begin with
+        folder: subfolder of the models that its parameters are saved in; "" if they are not saved
+        caveat: in what a saved model answers otherwise than its twin did
+        share_model: whether the model is shared too
+        shares_sums: whether its parameters are sums over images, which add up over twins
+        has_closed_form_head: whether `set_head` computes a head
+    """
+
+    prefix: ClassVar[str]
+    folder: ClassVar[str] = ""
+    caveat: ClassVar[str] = ""
+    share_model: bool = False
+    shares_sums: ClassVar[bool] = True
+    has_closed_form_head: ClassVar[bool] = False
+
+    @property
+    def requires(self) -> tuple[Requires, ...]:
+        """Conditions on the scenario; by default those for parameters that are merged."""
+        name = get_policy_name(self)
+        return (
+            *self.require_whole_updates(),
+            Requires(
+                "aggregator",
+                lambda aggregator: getattr(aggregator, "merges", True),
+                f"{name} needs merged updates, but keep_own merges nothing",
+                "use adopt or weighted_mean",
+            ),
+            Requires(
+                "aggregator",
+                lambda aggregator: (
+                    not (self.shares_sums and getattr(aggregator, "reweighs", False))
+                ),
+                f"{name} shares sums, which this aggregator would weigh by samples or age once"
+                " more",
+                "use weighted_mean",
+            ),
+        )
+
+    def require_whole_updates(self) -> tuple[Requires, ...]:
+        """Return the conditions under which all that is shared arrives."""
+        name = get_policy_name(self)
+        return (
+            Requires(
+                "codec",
+                lambda codec: not getattr(codec, "partial", False),
+                f"{name} needs all shared values, but this codec sends only a part of them",
+                "use another codec",
+            ),
+            Requires(
+                "gate",
+                lambda gate: gate is None or self.share_model,
+                f"a gate evaluates received models, but with {name} models are not shared",
+                "leave it out",
+            ),
+        )
+
+    @property
+    def untrained_rounds(self) -> int:
+        """Number of rounds at the start in which only the policy's parameters are shared."""
+        return 0
+
+    def relative_cost(self, teachers: int) -> float:
+        """Return 1; the cost is that of `equivalent_samples`."""
+        return 1.0
+
+    def build_loss(self, student: Student, teachers: Sequence[Teacher]) -> DistillationLoss:
+        """Return the loss of local training; by default it learns nothing from `teachers`."""
+        return NoDistillation(student.vector)
+
+    @abstractmethod
+    def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
+        """Return the layout of its parameters, with positions counted from the end of the model."""
+
+    @abstractmethod
+    def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
+        """Return the training plan of a round, with the policy's parameters added.
+
+        Args:
+            plan: training plan for the model alone
+            layout: layout of the model and the policy's parameters
+        """
+
+    def equivalent_samples(self, seen: int, held: int) -> int:
+        """Return the cost of local training, in images trained on without this policy.
+
+        By default there is one more forward pass over all images, a third of a step each.
+
+        Args:
+            seen: images that training sees, repeats counted
+            held: training images of the twin
+        """
+        return seen + -(-held // 3)
+
+    @abstractmethod
+    def extend_task(self, task: Any, layout: ParameterLayout, setup: Any) -> Any:
+        """Return the `ExtendedParametersTask` of one twin.
+
+        Args:
+            task: `ClassificationTask` of the model alone
+            layout: layout of the model and the policy's parameters
+            setup: `TwinSetup` of the twin
+        """
+
+    def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
+        """Return `model` with the head that it is scored with, given the policy's parameters."""
+        return model
+
+    def without_exchange(self) -> ParameterExtension | None:
+        """Return what is left of the policy in a run in which nothing is sent."""
+        return None
+
+    def make_layout(
+        self, model: ParameterLayout, shapes: Mapping[str, tuple[int, ...]], kind: TensorKind
+    ) -> ParameterLayout:
+        """Return the layout of tensors, by name without `prefix`, in the group of the head."""
+        names = tuple(self.prefix + name for name in shapes)
+        kinds, groups = (kind,) * len(names), (model.depth - 1,) * len(names)
+        return ParameterLayout(names, tuple(shapes.values()), kinds, groups, model.channels_last)
+
+
+def has_extra_parameters(knowledge: Any) -> TypeGuard[ParameterExtension]:
+    """Return whether a knowledge policy has parameters of its own; `knowledge` may be None."""
+    return isinstance(knowledge, ParameterExtension)
+
+
+def extend_layout(layout: ParameterLayout, spec: ModelSpec, knowledge: Any) -> ParameterLayout:
+    """Return the layout of a twin's vector: the model, then the knowledge policy's parameters."""
+    if not has_extra_parameters(knowledge):
+        return layout
+    extra = knowledge.extra_layout(spec, layout)
+    return ParameterLayout(
+        layout.names + extra.names,
+        layout.shapes + extra.shapes,
+        layout.kinds + extra.kinds,
+        layout.groups + extra.groups,
+        layout.channels_last,
+        layout.frozen,
+        len(extra.names),
+    )
+
+
+def strip_extra_layout(layout: ParameterLayout) -> ParameterLayout:
+    """Return the part of an extended layout that belongs to the model."""
+    model = layout.keep(layout.names[: -layout.extra]) if layout.extra else layout
+    return replace(model, frozen=layout.frozen)
+
+
+@dataclass(frozen=True)
+class ExtendedTransfer(Transfer):
+    """A transfer policy for the model, extended by a knowledge policy's own parameters."""
+
+    transfer: Transfer
+    extension: ParameterExtension
+
+    def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
+        model_plan = self.transfer.plan(round, strip_extra_layout(layout))
+        return self.extension.extend_plan(model_plan, layout, round)
+
+
+def extend_transfer(transfer: Transfer, knowledge: Any) -> Transfer:
+    """Return the transfer policy for the model and the knowledge policy's parameters.
+
+    It is `transfer` itself if the knowledge policy has none.
+    """
+    return ExtendedTransfer(transfer, knowledge) if has_extra_parameters(knowledge) else transfer
