@@ -324,7 +324,7 @@ def validate(
     seed: Seed = None,
 ) -> int:
     """Check a scenario without running it."""
-    from p2pftl.scenario.checks.robustness import describe_robustness
+    from p2pftl.scenario.robustness import describe_robustness
 
     scenario = _load_scenario(file, settings, method, variant, seed)
     graph = scenario.topology.build(scenario.seed)

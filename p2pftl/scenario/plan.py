@@ -31,12 +31,12 @@ from p2pftl.protocol.transport.messages import SECURE_KINDS, MessageHeader, pack
 from p2pftl.registry import get_policy_name
 from p2pftl.scenario.checks.attacks import describe_attacks
 from p2pftl.scenario.checks.devices import describe_devices, list_invisible_faults
-from p2pftl.scenario.checks.robustness import describe_robustness
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
 from p2pftl.scenario.pretraining import describe_pretraining
 from p2pftl.scenario.privacy import TwinPrivacy, compute_max_epsilon, describe_privacy, plan_privacy
 from p2pftl.scenario.rank_audit import describe_secure_aggregation
+from p2pftl.scenario.robustness import describe_robustness
 from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.tasks.model_info import NetworkFacts, inspect_network

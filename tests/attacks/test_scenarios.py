@@ -14,9 +14,9 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.errors import P2pftlError
 from p2pftl.results.history import build_history
-from p2pftl.scenario.checks.robustness import describe_robustness
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.robustness import describe_robustness
 from tests.runs import ROOT, Ran, finished, here
 
 SCENARIO = ROOT / "scenarios" / "attack.yaml"

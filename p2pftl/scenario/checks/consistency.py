@@ -21,7 +21,6 @@ from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.scenario.checks.attacks import find_attack_mistakes
 from p2pftl.scenario.checks.domains import find_domain_conflicts
 from p2pftl.scenario.checks.privacy import find_privacy_leaks
-from p2pftl.scenario.checks.robustness import find_rule_mistakes
 from p2pftl.scenario.checks.secure_aggregation import (
     find_secure_aggregation_conflicts,
     find_small_neighbourhoods,
@@ -29,6 +28,7 @@ from p2pftl.scenario.checks.secure_aggregation import (
 from p2pftl.scenario.checks.task import find_task_conflicts
 from p2pftl.scenario.parsing.dataclass_forms import find_registered_name
 from p2pftl.scenario.parsing.yaml_text import KeyPath
+from p2pftl.scenario.robustness import find_rule_mistakes
 from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.partners import NoPartners
