@@ -229,6 +229,32 @@ class Merged(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class RecordsMerged(Event):
+    """A twin computed its head from the records of class statistics that it holds.
+
+    Attributes:
+        head: hash of the result; equal hashes are equal heads
+        temperature: by which calibration divides the logits
+        used: number of records in the head
+        missing: members of which it has no record
+        silent: twins whose record is empty
+        excluded: twins whose record is refused, with the reason
+        suspects: twins without which the others predict each other much better
+        dropped: whether the suspects are left out
+    """
+
+    round: int
+    head: str
+    temperature: float
+    used: int
+    missing: tuple[str, ...]
+    silent: tuple[str, ...]
+    excluded: Mapping[str, str]
+    suspects: tuple[str, ...]
+    dropped: bool
+
+
+@dataclass(frozen=True, kw_only=True)
 class SecureSumCompleted(Event):
     """Secure aggregation gave a twin the weighted sum of the models of `members` neighbours."""
 
@@ -577,6 +603,7 @@ EVENT_TYPES: dict[str, type[Event]] = {
         UpdateRefused,
         ExchangeMeasured,
         Merged,
+        RecordsMerged,
         SecureSumCompleted,
         SecureSumAborted,
         OfferWithheld,

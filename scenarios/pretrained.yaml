@@ -42,4 +42,4 @@ variants:
   resnet18-frozen-224: {model: {size: 224}}
   resnet18-lda-224:
     model: {size: 224}
-    knowledge: {use: lda, shrink: 0.5, towards: diagonal, renew: 0.05}
+    method: gossip_lda

@@ -135,8 +135,7 @@ class Attacker(Behaviour):
         return bool(set(senders) - self.attackers - received)
 
     def _overhear(self) -> None:
-        if self.twin.settings.secure_aggregation:  # its updates announce values, and hold none
-            return
         for update in sorted(self.twin.mailbox.waiting, key=lambda update: update.sort_key):
-            if update.header.sender not in self.attackers and not update.header.withheld:
+            # Under secure aggregation and other exchanges, an update holds no values.
+            if update.header.sender not in self.attackers and len(update.payload.values):
                 self.overheard[update.header.sender] = update

@@ -150,6 +150,7 @@ class Cohort:
         pixel_mm: side of a pixel in mm, 0 if unknown
         targets: [N, T] float64, values of each image, NaN for an unknown one; T is 0 if the images
             have classes
+        patients: [N] int64, a number for each patient; only a twin's training images have them
     """
 
     pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
@@ -159,6 +160,7 @@ class Cohort:
     pixel_mm: float = 0.0
     targets: npt.NDArray[np.float64] = field(default_factory=lambda: np.empty((0, 0)))
     target_names: tuple[str, ...] = ()
+    patients: npt.NDArray[np.int64] | None = field(default=None, kw_only=True)
 
     def __len__(self) -> int:
         return len(self.labels)
@@ -344,3 +346,9 @@ class PatientSplit(Protocol):
             DataError: E303 or E304 if that is impossible
         """
         ...
+
+
+def number_patients(samples: Sequence[Sample]) -> npt.NDArray[np.int64]:
+    """Return the number of each sample's patient, counted in the order of appearance, [N]."""
+    numbers: dict[str, int] = {}
+    return np.array([numbers.setdefault(s.patient, len(numbers)) for s in samples], np.int64)

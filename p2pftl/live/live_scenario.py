@@ -114,8 +114,15 @@ def outline_plan(plan: Plan) -> Outline:
         start_with=scenario.live.start_with,
         task=get_policy_name(scenario.task),
         knowledge=get_policy_name(scenario.knowledge) if scenario.knowledge else "",
+        disclosure=_describe_disclosure(scenario),
         secure_sum=(secure.k, float(secure.weight_ratio)) if secure else None,
     )
+
+
+def _describe_disclosure(scenario: Scenario) -> str:
+    """Return what the policies say that they reveal, for the operator's consent."""
+    policies = scenario.knowledge, scenario.exchange
+    return "; ".join(filter(None, (getattr(policy, "disclosure", "") for policy in policies)))
 
 
 def make_live_factory(
@@ -124,18 +131,23 @@ def make_live_factory(
     outline: Outline,
     previews: Path | None = None,
     site: Path | None = None,
+    min_patients: int = 1,
 ) -> ParticipantFactory:
     """Return the factory of a plan's participants, whose messages are always encrypted.
 
     Args:
         site: folder of the site, which then holds the cached features
+        min_patients: the site's own limit for class statistics, see `SiteLimits`
     """
+    knowledge: Any = plan.settings.knowledge
+    if getattr(knowledge, "min_patients", min_patients) < min_patients:
+        knowledge = replace(knowledge, min_patients=min_patients)
     factory = plan.make_participant_factory(previews, keys)
     cache = "" if site is None else str(site.absolute() / SITE_CACHE)
     return replace(
         factory,
         feature_cache=replace(factory.feature_cache, site_folder=cache),
-        settings=replace(factory.settings, encrypt=True),
+        settings=replace(factory.settings, encrypt=True, knowledge=knowledge),
         round_trip=outline.deadline / ROUND_TRIPS_PER_DEADLINE,
     )
 

@@ -399,5 +399,6 @@ class _SiteRun:
         for event in earlier:
             if event.twin == name:
                 tally(event)
-        factory = make_live_factory(plan, keys, self.admission.file.terms.outline, site=site.folder)
+        outline, least = self.admission.file.terms.outline, site.config.limits.min_patients
+        factory = make_live_factory(plan, keys, outline, site=site.folder, min_patients=least)
         return Occupant(self.hosts.by_name[name], factory, tally)

@@ -18,6 +18,7 @@ from p2pftl.metrics import Metric, MetricSet
 from p2pftl.results.exchange_gains import ExchangeGains
 from p2pftl.results.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.results.formatting import format_count, format_metric, format_scanner
+from p2pftl.results.records import RecordTracker
 from p2pftl.results.secure_aggregation import SecureSums
 from p2pftl.results.suspicion import SuspicionTracker
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
@@ -191,7 +192,7 @@ class RunState:
         self.exchange_gains = ExchangeGains()
         self.privacy_spent: dict[str, events.PrivacySpent] = {}  # the last of each twin
         self.suspicion = SuspicionTracker()
-        self.secure_sums = SecureSums()
+        self.secure_sums, self.records = SecureSums(), RecordTracker()
         self.score_counts: Counter[str] = Counter()
         self.notes: deque[TickerNote] = deque(maxlen=64)
         self.note_count = 0
@@ -464,6 +465,10 @@ class RunState:
                 text = f"the rule of {event.twin} accepted none of the models that it received"
                 self._add_note(event.t, "warn", text)
 
+    def _on_records_merged(self, event: events.RecordsMerged) -> None:
+        for finding in self.records.add(event):
+            self._add_note(event.t, "warn", finding, kind=finding)
+
     def _on_secure_sum(
         self, event: events.SecureSumCompleted | events.SecureSumAborted | events.OfferWithheld
     ) -> None:
@@ -642,6 +647,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.UpdateRefused: RunState._on_update_refused,
     events.ExchangeMeasured: RunState._on_exchanged,
     events.Merged: RunState._on_merged,
+    events.RecordsMerged: RunState._on_records_merged,
     events.SecureSumCompleted: RunState._on_secure_sum,
     events.SecureSumAborted: RunState._on_secure_sum,
     events.OfferWithheld: RunState._on_secure_sum,

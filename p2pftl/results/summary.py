@@ -63,6 +63,7 @@ class RunSummary:
         - local_baseline: see `compare_with_local_baseline`, only if it was run
         - exchange_gains: see `ExchangeGains`, only with a gate
         - privacy: see `summarize_privacy`, only with differential privacy
+        - records: see `RecordTracker`, only with `exchange: records`
         - secure_aggregation: see `SecureSums`, only if it is on
         - source: the source task, only if there was one
         - sites: see `summarize_sites`, only at a site; all other keys are then of that site only
@@ -133,6 +134,8 @@ class RunSummary:
             content["privacy"] = privacy
         if run_state.plan and "secure_aggregation" in run_state.plan.facts:
             content["secure_aggregation"] = run_state.secure_sums.to_dict()
+        if run_state.records.last:
+            content["records"] = run_state.records.to_dict()
         if local_baseline:
             baseline_twins = {
                 row.name: _summarize_twin(row, metrics)

@@ -54,6 +54,7 @@ class ExchangeCheck:
             if not all(isinstance(effect, DeviceFault) for effect in incident.effects())
             for name in incident.participants()
         }
+        self.has_incidents = bool(self._disturbed)
         self._last_round = 0
         self._last_messages = 0
         self._any_lost = False

@@ -489,6 +489,8 @@ def _format_closing_lines(
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
     if "secure_aggregation" in document:
         yield f"secure aggregation: {outcome.summary.last_state.secure_sums.describe()}"
+    if (records := outcome.summary.last_state.records).last:
+        yield f"records: {records.describe()}"
     if not at_site:
         yield f"digest {outcome.digest}"
     yield f"report {page}"
@@ -503,7 +505,13 @@ def _format_closing_lines(
             *plan.facts.get("model", {}).get("notes", ()),
             *list_noise_warnings(plan.facts),
         ]
-    notes = (*document["data_notes"], early_stop, *outcome.notes, *warnings)
+    notes = (
+        *document["data_notes"],
+        early_stop,
+        *outcome.notes,
+        *warnings,
+        *records.list_findings(),
+    )
     yield from (f"note {note}" for note in notes if note)
 
 

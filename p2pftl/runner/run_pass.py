@@ -276,6 +276,7 @@ class RunFlaws:
             state.suspicion,
             distils=scenario.knowledge is not None,
         )
+        self._has_faults = bool(scenario.attacks or self._exchange.has_incidents)
         self._skips = RoundCheck(list_attackers(scenario.attacks))
         self.state = state
         self.sinks: list[EventSink] = [self._diverged, self._exchange, self._doubts]
@@ -287,6 +288,8 @@ class RunFlaws:
         """Return one line for each flaw so far."""
         losses = self.conductor.degraded if self.conductor else ()
         doubts = [*self._doubts.reasons, *self._skips.reasons]
+        if not self._has_faults and (gaps := self.state.records.describe_gaps()):
+            doubts.append(f"{gaps}; try more rounds or a longer pace.deadline")
         return [*losses, *self._diverged.reasons, *self._exchange.reasons, *doubts]
 
     def make_last_event(self) -> RunFinished:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from p2pftl import codes
@@ -31,10 +31,12 @@ class Method:
     Attributes:
         summary: description in a few words, with its source
         keys: values of scenario keys that make up the method; policies are given by name
+        conditions: values of further keys; they stay when another method is compared with it
     """
 
     summary: str
     keys: Mapping[str, Any]
+    conditions: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def gossips(self) -> bool:
@@ -51,6 +53,11 @@ def _no_gossip(summary: str, cloud: str | None, **keys: Any) -> Method:
 
 METHODS = {
     "gossip": _gossip("decentralised averaging with neighbours, no server"),
+    "gossip_lda": Method(
+        "the head of the pooled data, on frozen features, without a server",
+        {"partners": "all", "cloud": None, "exchange": "records"},
+        {"transfer": "head", "knowledge": "lda", "training": {"own_prior": True}},
+    ),
     "hybrid": _gossip("gossip plus a FedAvg server", cloud="fedavg"),
     "fedavg": _no_gossip("federated averaging on a server (McMahan 2017)", "fedavg"),
     "fedprox": _no_gossip("FedAvg with a proximal term (Li 2020)", "fedavg", transfer="fedprox"),
@@ -127,7 +134,8 @@ def expand_method(document: Document) -> Document:
     if name is None:
         return document
     place = document.place(("method",))
-    for key, preset in find_method(name, place).keys.items():
+    method = find_method(name, place)
+    for key, preset in (*method.keys.items(), *method.conditions.items()):
         given = document.value.get(key)
         if key not in document.value:
             document = _set_preset(document, (key,), preset, place)
@@ -279,10 +287,13 @@ def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyP
         dropped |= old.keys.keys()
     if not new.gossips:
         dropped |= set(_GOSSIP_ONLY_KEYS)
+        if not exchanges and old.conditions:  # its exchange also calibrates the head
+            dropped.remove("exchange")
         if exchanges and _get_name(values.get("knowledge")) not in _CLOSED_FORM_HEADS:
             dropped.add("knowledge")
     if old.keys["partners"] == new.keys["partners"] == "all":
         dropped.discard("partners")
+    dropped |= {key for key, name in new.conditions.items() if _get_name(values.get(key)) != name}
     yield from ((key,) for key in dropped - {"training", "cloud"})
     yield from (("training", key) for key in new.keys.get("training", ()))
     if "optimizer" in new.keys.get("training", ()):

@@ -16,7 +16,7 @@ from p2pftl import codes
 from p2pftl.attacks.attacker import Attacker
 from p2pftl.attacks.interfaces import ScriptedAttack, list_attackers, list_triggers
 from p2pftl.data.boxes import BoxCohort
-from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
+from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard, number_patients
 from p2pftl.data.previews import write_preview
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.cohort import VolumeCohort
@@ -159,7 +159,8 @@ class ParticipantFactory:
         transfer = extend_transfer(self.transfer, knowledge)
         plans = [transfer.plan(r, self.layout) for r in range(self.settings.rounds)]
         return all(
-            {name for phase in plan.phases for name in phase.trained} <= {*plan.shared}
+            {name for phase in plan.phases if phase.epochs != 0 for name in phase.trained}
+            <= {*plan.shared}
             for plan in plans
         )
 
@@ -208,8 +209,11 @@ class ParticipantFactory:
     def _read_cohorts(self, name: str) -> dict[str, Any]:
         """Return the images of a twin, by split."""
         shard = self.shards[name]
+        train = self._permute_labels(name, self.source.read(shard.train))
+        if isinstance(train, Cohort):
+            train = replace(train, patients=number_patients(shard.train))
         cohorts = {
-            "train": self._permute_labels(name, self.source.read(shard.train)),
+            "train": train,
             "validation": self._permute_labels(name, self._read_samples(shard.validation)),
         }
         if self.own_classes:

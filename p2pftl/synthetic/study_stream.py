@@ -388,9 +388,9 @@ def select_rows(cohort: Cohort, rows: Sequence[int]) -> Cohort:
     """Return the images in `rows` with their labels and targets."""
     chosen = list(rows)
     targets = cohort.targets[chosen] if cohort.targets.size else cohort.targets
-    return replace(
-        cohort, pixels=cohort.pixels[chosen], labels=cohort.labels[chosen], targets=targets
-    )
+    patients = None if cohort.patients is None else cohort.patients[chosen]
+    pixels, labels = cohort.pixels[chosen], cohort.labels[chosen]
+    return replace(cohort, pixels=pixels, labels=labels, targets=targets, patients=patients)
 
 
 def reacquire_patient(

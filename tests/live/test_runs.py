@@ -34,6 +34,7 @@ KINDS: dict[str, dict[str, Any]] = {
     "cloud": {"method": "fedavg"},
     "secure": {"secure_aggregation": {"k": 2}},
     "lda": {"transfer": "head", "knowledge": "lda"},
+    "gossip_lda": {"method": "gossip_lda"},
 }
 
 

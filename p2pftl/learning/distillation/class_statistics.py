@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Hashable
-from typing import Literal
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, Literal, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -22,8 +22,14 @@ ShrinkageTarget = Literal["identity", "diagonal"]
 HeadSolver = Callable[[Vector, int, float, ShrinkageTarget], tuple[Vector, Vector]]
 ABSENT_CLASS_BIAS = -1e6  # bias of a class without images
 RIDGE_TEMPERATURE = 0.1
-_MAX_HEADS = 256
-_heads: dict[Hashable, tuple[Vector, Vector]] = {}
+INVERSE_TEMPERATURES = 2.0 ** (np.arange(-40, 5) / 4)
+"""Factors on the logits that calibration chooses from."""
+CALIBRATION_FOLDS = 3
+Moments = tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.float64]]
+"""Sums [classes, width], outer products [width, width] and counts [classes]."""
+T = TypeVar("T")
+_MAX_RESULTS = 1024
+_results: dict[Hashable, Any] = {}
 
 
 def get_statistics_shapes(classes: int, width: int) -> tuple[tuple[int, ...], ...]:
@@ -32,22 +38,10 @@ def get_statistics_shapes(classes: int, width: int) -> tuple[tuple[int, ...], ..
 
 
 def compute_class_statistics(
-    embeddings: npt.NDArray[np.float64],
-    labels: npt.NDArray[np.int64],
-    classes: int,
-    min_images: int,
+    embeddings: npt.NDArray[np.float64], labels: npt.NDArray[np.int64], classes: int
 ) -> Vector:
-    """Return the statistics of some images.
-
-    Args:
-        embeddings: [images, width]
-        labels: class of each image, [images]
-        min_images: a class with fewer images is left out
-    """
+    """Return the statistics of images with embeddings [images, width] and labels [images]."""
     counts = np.bincount(labels, minlength=classes)
-    counts[counts < min_images] = 0
-    chosen = counts[labels] > 0
-    embeddings, labels = embeddings[chosen], labels[chosen]
     sums = np.stack([embeddings[labels == label].sum(0) for label in range(classes)])
     products = embeddings.T @ embeddings
     upper = products[_mask_upper(len(products))]
@@ -75,16 +69,12 @@ def fit_linear_discriminant(
         classes: number of classes; one without images is never predicted
         shrink: shrinkage of the covariance, 0 to 1
     """
-    sums, products, counts = _unpack_statistics(statistics, classes)
+    _, products, counts = moments = unpack_statistics(statistics, classes)
     width, present = len(products), counts > 0
-    means = np.divide(sums, counts[:, None], out=np.zeros_like(sums), where=present[:, None])
-    within = (products - (means.T * counts) @ means) / counts.sum()
-    mean_variance = np.trace(within) / width
-    if mean_variance > 1e-12 * np.trace(products) / counts.sum():
-        target = np.full(width, mean_variance)
-        if towards == "diagonal":
-            # An element that hardly varies must not outweigh all others.
-            target = np.maximum(np.diag(within), 1e-3 * mean_variance)
+    means, within = compute_scatter(moments)
+    within /= counts.sum()
+    if np.trace(within) / width > 1e-12 * np.trace(products) / counts.sum():
+        target = get_shrinkage_target(within, towards)
         within *= 1 - shrink
         within[np.diag_indices(width)] += shrink * target
     else:  # only rounding errors: the identity gives the nearest mean
@@ -97,6 +87,73 @@ def fit_linear_discriminant(
     return weight.astype(np.float32), bias.astype(np.float32)
 
 
+def compute_scatter(moments: Moments) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+    """Return the class means [classes, width] and the scatter within classes [width, width]."""
+    sums, products, counts = moments
+    means = np.divide(sums, counts[:, None], out=np.zeros_like(sums), where=counts[:, None] > 0)
+    return means, products - (means.T * counts) @ means
+
+
+def get_shrinkage_target(
+    covariance: npt.NDArray[np.float64], towards: ShrinkageTarget
+) -> npt.NDArray[np.float64]:
+    """Return the diagonal [width] that a covariance is shrunk towards."""
+    mean_variance = np.trace(covariance) / len(covariance)
+    # An element that hardly varies must not outweigh all others.
+    diagonal = np.maximum(np.diag(covariance), 1e-3 * mean_variance)
+    return diagonal if towards == "diagonal" else np.full(len(covariance), mean_variance)
+
+
+def sum_log_losses(
+    logits: npt.NDArray[np.float64], labels: npt.NDArray[np.int64]
+) -> npt.NDArray[np.float64]:
+    """Return, by class, the number of images and their log loss at each inverse temperature.
+
+    These add up over sites. Images of a class that the head does not know are left out.
+
+    Args:
+        logits: of held-out images, [images, classes]
+
+    Returns:
+        [classes, 1 + len(INVERSE_TEMPERATURES)]
+    """
+    true = logits[np.arange(len(labels)), labels]
+    margins = (logits - true[:, None])[..., None] * INVERSE_TEMPERATURES
+    margins[logits <= ABSENT_CLASS_BIAS] = -np.inf
+    rows = np.column_stack((np.ones(len(labels)), np.logaddexp.reduce(margins, 1)))
+    is_scored = (true > ABSENT_CLASS_BIAS) & ((logits > ABSENT_CLASS_BIAS).sum(1) > 1)
+    return np.stack([rows[is_scored & (labels == k)].sum(0) for k in range(logits.shape[1])])
+
+
+def choose_temperature(losses: Sequence[Vector]) -> float:
+    """Return the temperature with the least log loss, all classes weighted alike (Guo et al. 2017).
+
+    It is 1 unless two classes have held-out images.
+
+    Args:
+        losses: of each site, see `sum_log_losses`; impossible ones are left out
+    """
+    valid = [site for site in losses if np.isfinite(site).all() and (site >= 0).all()]
+    total = np.array(valid, np.float64).sum(0) if valid else np.zeros((0, 1))
+    total = total[total[:, 0] >= 1]
+    if len(total) < 2:
+        return 1.0
+    return float(1 / INVERSE_TEMPERATURES[(total[:, 1:] / total[:, :1]).sum(0).argmin()])
+
+
+def apply_temperature(statistics: Vector, classes: int, temperature: float) -> Vector:
+    """Return statistics whose LDA logits are those of `statistics` divided by `temperature`.
+
+    That is the same as a covariance within classes which is so many times as large.
+    """
+    if temperature == 1:
+        return statistics
+    sums, products, counts = moments = unpack_statistics(statistics, classes)
+    products += (temperature - 1) * compute_scatter(moments)[1]
+    upper = products[_mask_upper(len(products))]
+    return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
+
+
 def fit_ridge_regression(
     statistics: Vector, classes: int, penalty: float, towards: ShrinkageTarget = "identity"
 ) -> tuple[Vector, Vector]:
@@ -107,7 +164,7 @@ def fit_ridge_regression(
     they are divided by a temperature of 0.1, so that a softmax of them can be trained on. The scale
     of the statistics does not matter.
     """
-    sums, products, counts = _unpack_statistics(statistics, classes)
+    sums, products, counts = unpack_statistics(statistics, classes)
     mean, images = sums.sum(0) / counts.sum(), counts.sum()
     centred = products - images * np.outer(mean, mean)
     targets = sums - np.outer(counts, mean)
@@ -144,7 +201,8 @@ def set_head_from_statistics(
         return model
     try:
         with np.errstate(all="ignore"):
-            weight, bias = _solve_once(solve, statistics, classes, shrink, towards)
+            key = hashlib.sha256(statistics.tobytes()).digest(), classes, shrink, towards
+            weight, bias = remember(key, solve, statistics, classes, shrink, towards)
     except np.linalg.LinAlgError:
         return model
     if not (np.isfinite(weight).all() and np.isfinite(bias).all()):
@@ -153,22 +211,18 @@ def set_head_from_statistics(
     return np.concatenate((model[:start], weight.ravel(), bias))
 
 
-def _solve_once(
-    solve: HeadSolver, statistics: Vector, classes: int, shrink: float, towards: ShrinkageTarget
-) -> tuple[Vector, Vector]:
-    """Return the result of `solve`, remembered: a model is scored, probed and saved with it."""
-    key = solve, hashlib.sha256(statistics.tobytes()).digest(), classes, shrink, towards
-    if (head := _heads.get(key)) is None:
-        if len(_heads) >= _MAX_HEADS:
-            _heads.clear()
-        head = _heads[key] = solve(statistics, classes, shrink, towards)
-    return head
+def remember(key: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
+    """Return `compute(*arguments)`, once for each key: all twins hold the same statistics."""
+    result: T | None = _results.get((compute, key))
+    if result is None:
+        if len(_results) >= _MAX_RESULTS:
+            _results.clear()
+        result = _results[compute, key] = compute(*arguments)
+    return result
 
 
-def _unpack_statistics(
-    statistics: Vector, classes: int
-) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.float64]]:
-    """Return sums [classes, width], outer products [width, width] and counts [classes]."""
+def unpack_statistics(statistics: Vector, classes: int) -> Moments:
+    """Return the parts of the statistics in float64."""
     values: npt.NDArray[np.float64] = statistics.astype(np.float64)
     width = _solve_width(len(values) - classes, classes)
     products = np.zeros((width, width))

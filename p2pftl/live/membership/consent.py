@@ -236,6 +236,8 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
     for name in site.config.seats:
         receivers = ", ".join(outline.receivers[name]) or "nobody"
         yield f"{name}: up to {outline.shared:,} model parameters per round, to {receivers}, {seen}"
+    if site.config.twins and outline.disclosure:
+        yield f"{outline.disclosure} (limits.min_patients is {site.config.limits.min_patients})"
     if site.config.twins:
         yield "the number of training images, and progress, speed and errors, to all members"
         shares = site.config.limits.share_scores

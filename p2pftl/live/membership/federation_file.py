@@ -42,6 +42,7 @@ class Outline(Record):
         deadline: longest wait for a partner, s
         start_with: see `LiveSection`
         knowledge: name of the knowledge policy, "" for none
+        disclosure: what the method reveals besides the models that neighbours see
         secure_sum: `k` and `weight_ratio` of secure aggregation, None without
     """
 
@@ -52,6 +53,7 @@ class Outline(Record):
     start_with: Count | None
     task: str = ""
     knowledge: str = ""
+    disclosure: str = ""
     secure_sum: tuple[Count, Amount] | None = None
 
     @property

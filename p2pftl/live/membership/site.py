@@ -37,6 +37,7 @@ limits:                     # no federation can lift these
   code: []                  # SHA-256 of each Python file, or MODULE:NAME, that may run here
   max_epsilon: null         # a number demands differential privacy, summed over all federations
   require_secure_aggregation: false
+  min_patients: 1           # a twin with fewer training patients publishes no class statistics
   share_scores: {share_scores:<11} # whether the other sites see this site's test scores
 """
 
@@ -70,6 +71,7 @@ class SiteLimits:
             together, null for no limit
         max_delta: largest delta of a federation under `max_epsilon`
         require_secure_aggregation: whether other sites may see only sums of models
+        min_patients: a twin with fewer training patients publishes no class statistics
         share_scores: whether the other sites see the test scores of this site
     """
 
@@ -77,6 +79,7 @@ class SiteLimits:
     max_epsilon: Annotated[float, Gt(0)] | None = None
     max_delta: Annotated[float, Gt(0), Lt(1)] = 1e-5
     require_secure_aggregation: bool = False
+    min_patients: Annotated[int, Ge(1)] = 1
     share_scores: bool = False
 
 

@@ -226,7 +226,9 @@ def read_message_header(
             tensors do not fit the model, E414 other codec, E417 impossible number of samples,
             E420 the name of another than its signer
     """
-    header = _parse_message(head, payload, 8 * expectation.layout.size + MAX_HEADER_BYTES)
+    # An exchange may list something about each peer.
+    payload_cap = 8 * expectation.layout.size + MAX_HEADER_BYTES + 128 * len(expectation.peers)
+    header = _parse_message(head, payload, payload_cap)
     if signer is not None and header.sender != signer:
         # only a known name is repeated: the header's text must not reach logs and terminals
         name = header.sender if header.sender in expectation.peers else "no participant"

@@ -2,7 +2,7 @@ model:
   use: timm/resnet18.a1_in1k    # pretrained on ImageNet; downloaded once, 47 MB. Or facebook/dinov2-small, four times as slow
 ${model_keys}transfer: head    # freeze the backbone; its features are computed once and kept on disk
 # A closed-form head (LDA) from the class statistics that twins exchange. Without this line, `training` trains the head.
-knowledge: {use: lda, shrink: 0.5, towards: diagonal, renew: 0.05, min_images_per_class: 1}
+knowledge: lda
 training: {optimizer: adamw, lr: 0.003, schedule: cosine, batch: $batch, steps: 20}
 
 # To fine-tune the backbone, which is slow without a GPU, set rounds: 20 and replace transfer, knowledge and training by:

@@ -53,12 +53,14 @@ class Fed3R(StatisticsHead):
             the covariance
         rounds: number of rounds in which only statistics are shared; 1 is enough with a cloud or on
             a complete topology, others need as many as it takes to reach every twin
+        min_patients: a twin with fewer training patients sends no statistics
         min_images_per_class: classes with fewer images at a twin are left out of what it sends
     """
 
     solver: Literal["ridge", "lda"] = "ridge"
     penalty: Annotated[float, Interval(gt=0, le=1)] = 0.01
     rounds: Annotated[int, Ge(1)] = 1
+    min_patients: Annotated[int, Ge(1)] = 1
     min_images_per_class: Annotated[int, Ge(1)] = 1
 
     @property

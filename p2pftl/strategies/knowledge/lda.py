@@ -2,38 +2,40 @@
 
 from __future__ import annotations
 
+import zlib
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 from annotated_types import Ge, Interval
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.class_statistics import (
+    ABSENT_CLASS_BIAS,
+    CALIBRATION_FOLDS,
     ShrinkageTarget,
     _last_weight_shape,
     compute_class_statistics,
-    count_classes,
+    fit_linear_discriminant,
+    get_class_counts,
     get_statistics_shapes,
     set_head_from_statistics,
+    sum_log_losses,
 )
-from p2pftl.learning.distillation.extension import ParameterExtension
+from p2pftl.learning.distillation.extension import ParameterExtension, strip_extra_layout
+from p2pftl.learning.distillation.statistics_checks import Checks
 from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
     Teacher,
 )
-from p2pftl.learning.transfer import (
-    TrainingPlan,
-)
-from p2pftl.params import (
-    ParameterLayout,
-    Vector,
-)
+from p2pftl.learning.transfer import Phase, TrainingPlan
+from p2pftl.params import ParameterLayout, Vector, weighted_sum
 from p2pftl.registry import get_policy_name
 from p2pftl.requirements import Requires
 from p2pftl.strategies.codecs import Dense
@@ -51,6 +53,11 @@ class StatisticsHead(ParameterExtension):
 
     prefix = "lda."
     share_model = uses_embeddings = has_closed_form_head = True
+    disclosure = (
+        "class statistics of the embeddings: those of a site with fewer images than features"
+        " reveal the span of its embeddings, and those of a class with one image its embedding"
+    )
+    min_patients: int
     min_images_per_class: int
 
     @property
@@ -78,9 +85,9 @@ class StatisticsHead(ParameterExtension):
         return self.make_layout(layout, dict(shapes), "sum")
 
     def without_exchange(self) -> StatisticsHead:
-        """Keep the head: what it gains is no gain of exchange. No class needs to be held back."""
+        """Keep the head: what it gains is no gain of exchange. Nothing needs to be held back."""
         policy: Any = self
-        kept: StatisticsHead = replace(policy, min_images_per_class=1)
+        kept: StatisticsHead = replace(policy, min_patients=1, min_images_per_class=1)
         return kept
 
 
@@ -88,34 +95,35 @@ class StatisticsHead(ParameterExtension):
 class LdaHead(StatisticsHead):
     """Closed-form head (LDA): compute the classifier from all twins' embedding statistics.
 
-    So no twin's head prefers the classes that it has many images of. Beside its model a twin sends
-    the sum of its embeddings and the number of its images per class, and the sum of their outer
-    products over all classes. These add up over twins, so after a few merges a twin has nearly the
-    LDA classifier of all twins' images (see learning/distillation/class_statistics.py). The
-    twin is scored with this head; it is trained with an ordinary one, by gradient, so that the
-    embeddings improve. After Fed3R (Fani et al. 2024: ridge regression on fixed features) and
-    FedCGS (Guan et al. 2025: class statistics, once); new here: in every round, without a server.
+    A twin sends the sum of its embeddings and the number of its images per class, and the sum of
+    their outer products. These add up over twins, so no head prefers the classes that its twin has
+    many images of. `method: gossip_lda` gives every twin the exact sum. Layers below the head are
+    trained, if at all, with an ordinary head. After Fed3R (Fani et al. 2024) and FedCGS (Guan et
+    al. 2025).
 
     Attributes:
         shrink: shrinkage of the covariance; 1 replaces it by what it is shrunk towards
         towards: what the covariance is shrunk towards: `identity`, a multiple of the identity, or
             `diagonal`, its own diagonal
-        renew: fraction of the merged statistics that a twin replaces by its own after each local
-            training; a smaller value reaches more distant twins and forgets more slowly
+        min_patients: a twin with fewer training patients sends no statistics
         min_images_per_class: classes with fewer images at a twin are left out of what it sends
         mirror: whether to count each image a second time, mirrored left to right
     """
 
-    shrink: Annotated[float, Interval(gt=0, le=1)] = 0.1
-    towards: ShrinkageTarget = "identity"
-    renew: Annotated[float, Interval(gt=0, le=1)] = 0.5
-    min_images_per_class: Annotated[int, Ge(1)] = 3
+    shrink: Annotated[float, Interval(gt=0, le=1)] = 0.3
+    towards: ShrinkageTarget = "diagonal"
+    min_patients: Annotated[int, Ge(1)] = 1
+    min_images_per_class: Annotated[int, Ge(1)] = 1
     mirror: bool = False
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
         return set_head_from_statistics(model, statistics, layout, self.shrink, self.towards)
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
+        model = strip_extra_layout(layout)
+        head = model.names_in_groups(model.depth - 1)
+        if all({*phase.trained} <= {*head} for phase in plan.phases):  # the features are frozen
+            return TrainingPlan((Phase(head, epochs=0),), layout.extra_names)
         return replace(plan, shared=(*plan.shared, *layout.extra_names))
 
     def equivalent_samples(self, seen: int, held: int) -> int:
@@ -125,7 +133,7 @@ class LdaHead(StatisticsHead):
     def extend_task(
         self, task: ClassificationTask, layout: ParameterLayout, setup: TwinSetup
     ) -> LdaTask:
-        return LdaTask(task, self, layout)
+        return LdaTask(task, self, layout, is_normalised=setup.data.model.embedding == "all")
 
 
 P = TypeVar("P", bound=StatisticsHead)
@@ -137,16 +145,22 @@ class StatisticsTask(ExtendedParametersTask[P]):
     The model is scored with the head that follows from the statistics.
     """
 
+    def select_rows(self, images: Cohort) -> npt.NDArray[np.bool_]:
+        """Return which of the twin's training images its statistics may hold, [images]."""
+        assert images.patients is not None
+        is_allowed = np.bincount(images.labels)[images.labels] >= self.policy.min_images_per_class
+        patients = len(np.unique(images.patients[is_allowed]))
+        return is_allowed & (patients >= self.policy.min_patients)
+
     def compute_own_statistics(
         self, model: Vector, images: Cohort, round: int, data: CurrentData
     ) -> Vector:
         """Return the class statistics of the twin's own images."""
-        return compute_class_statistics(
+        rows, embeddings = (
+            self.select_rows(images),
             self.task.embed_images(model, images, round, data),
-            images.labels,
-            count_classes(self.task.layout),
-            self.policy.min_images_per_class,
         )
+        return compute_class_statistics(embeddings[rows], images.labels[rows], self.task.classes)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the model with the head computed from the statistics."""
@@ -162,7 +176,14 @@ class StatisticsTask(ExtendedParametersTask[P]):
 
 @dataclass(frozen=True)
 class LdaTask(StatisticsTask[LdaHead]):
-    """Train with an ordinary head, and update the class statistics after each round."""
+    """Compute the class statistics of a twin, and train the layers below the head if asked to.
+
+    Attributes:
+        is_normalised: whether the network scales each embedding to a mean square of 1
+    """
+
+    is_normalised: bool = field(default=False, kw_only=True)
+    _frozen_statistics: list[tuple[Cohort, Vector]] = field(default_factory=list, init=False)
 
     def train_locally(
         self,
@@ -172,25 +193,82 @@ class LdaTask(StatisticsTask[LdaHead]):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Train the model with an ordinary head, then mix the twin's statistics into the merged.
+        """Replace the merged statistics by the twin's own if these have changed.
 
-        `teachers` are ignored. While a twin adapts to a changed scanner, its statistics stay as
-        they are.
+        Statistics of frozen features are thus averaged until all twins agree. `teachers` are
+        ignored. While a twin adapts to a changed scanner, its statistics stay as they are.
 
         Raises:
             TrainingDiverged: E340
         """
-        result = self.train_model_only(vector, round, data, optimizer_state)
-        if data.adapt:
-            return result
+        if data.adapt or not self._is_frozen(round, data):
+            result = self.train_model_only(vector, round, data, optimizer_state)
+            model, merged = self.split_vector(result.vector)
+            own = merged if data.adapt else self._compute_statistics(model, round, data)
+            return replace(result, vector=np.concatenate((model, own)))
+        own = self.compute_frozen_statistics(vector, round, data)
+        state = {"statistics": zlib.crc32(own.data)}
+        if state["statistics"] != (optimizer_state or {}).get("statistics"):
+            vector = np.concatenate((self.split_vector(vector)[0], own))
+        loss = float(self.score(vector, "train", data, round)["loss"])
+        return LocalTrainingResult(vector, loss, 0, 0, 0.0, state)
+
+    def compute_frozen_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
+        """Return the statistics of the twin's present images, computed once for each cohort."""
+        cohort, known = self.task.cohort("train", data), self._frozen_statistics
+        if not (known and known[0][0] is cohort):
+            known[:] = [
+                (cohort, self._compute_statistics(self.split_vector(vector)[0], round, data))
+            ]
+        return known[0][1]
+
+    def measure_losses(
+        self, vector: Vector, round: int, data: CurrentData, total: Vector, weight: float
+    ) -> Vector:
+        """Cross-validate the head on the twin's patients, in three folds; see `sum_log_losses`.
+
+        Args:
+            total: statistics of all twins, from which each fold is subtracted in turn
+            weight: factor on the twin's own statistics in `total`
+        """
+        cohort, classes = self.task.cohort("train", data), self.task.classes
+        assert cohort.patients is not None
+        model, rows = self.split_vector(vector)[0], self.select_rows(cohort)
+        views = [
+            self.task.embed_images(model, v, round, data)[rows] for v in self._list_views(data)
+        ]
+        labels, patients = cohort.labels[rows], cohort.patients[rows]
+        # Ordered by class, so that each fold gets patients of each class.
+        _, first, inverse = np.unique(patients, return_index=True, return_inverse=True)
+        folds = labels[first].argsort(kind="stable").argsort()[inverse] % CALIBRATION_FOLDS
+        logits = np.full((len(labels), classes), ABSENT_CLASS_BIAS)
+        for fold in (folds == number for number in np.unique(folds)):
+            parts = [compute_class_statistics(v[fold], labels[fold], classes) for v in views]
+            rest = weighted_sum([total, *parts], [1.0, *[-weight] * len(parts)])
+            counts = get_class_counts(rest, classes)
+            counts[counts < weight / 2] = 0  # rounding errors
+            if counts.any():
+                policy = self.policy
+                head, bias = fit_linear_discriminant(rest, classes, policy.shrink, policy.towards)
+                logits[fold] = np.where(counts > 0, views[0][fold] @ head.T + bias, logits[fold])
+        return (weight * sum_log_losses(logits, labels)).astype(np.float32)
+
+    def make_checks(self, max_samples: Mapping[str, int]) -> Checks:
+        """Return the checks of other twins' statistics, given the most images of each."""
+        policy = self.policy
+        limits = {name: most * (1 + policy.mirror) for name, most in max_samples.items()}
+        return Checks(self.task.classes, policy.shrink, policy.towards, self.is_normalised, limits)
+
+    def _is_frozen(self, round: int, data: CurrentData) -> bool:
+        plan = self.policy.extend_plan(self.task.training_plan(round, data), self.layout, round)
+        return plan.shared == self.layout.extra_names
+
+    def _list_views(self, data: CurrentData) -> list[Cohort]:
         cohort = self.task.cohort("train", data)
-        model_vector, merged = self.split_vector(result.vector)
-        cohorts = [cohort]
-        if self.policy.mirror:
-            cohorts.append(replace(cohort, pixels=cohort.pixels[..., ::-1]))
-        statistics = sum(
-            self.compute_own_statistics(model_vector, images, round, data) for images in cohorts
-        )
-        renew = self.policy.renew if merged.any() else 1.0
-        merged = ((1 - renew) * merged + renew * statistics).astype(np.float32)
-        return replace(result, vector=np.concatenate((model_vector, merged)))
+        return [cohort, *[replace(cohort, pixels=cohort.pixels[..., ::-1])] * self.policy.mirror]
+
+    def _compute_statistics(self, model: Vector, round: int, data: CurrentData) -> Vector:
+        if not len(self.task.cohort("train", data)):
+            return np.zeros(self.layout.size - len(model), np.float32)
+        parts = [self.compute_own_statistics(model, v, round, data) for v in self._list_views(data)]
+        return weighted_sum(parts, [1.0] * len(parts))

@@ -11,7 +11,7 @@ data: {use: synthetic_ct, task: opacity_type, patients: 180, slices: 2, split: {
 model: {backbone: compact}
 training: {lr: 0.1, decay: 0.93, batch: 8, shift: 8, flip: true, loss: balanced, seconds_per_sample: 0.02}
 transfer: {use: fixbn, after: 0}
-knowledge: lda
+knowledge: {use: lda, shrink: 0.1, towards: identity}
 pace: {use: synchronous, deadline: 5}
 evaluate: {every: 2}
 previews: false

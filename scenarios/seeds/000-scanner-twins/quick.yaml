@@ -11,7 +11,7 @@ data: {use: synthetic_ct, task: opacity_type, patients: 300, slices: 2, split: {
 model: {backbone: compact}
 training: {lr: 0.3, decay: 0.9, batch: 8, steps: 8, loss: balanced, own_prior: true, seconds_per_sample: 0.02}
 transfer: head                  # the layers below stay as the source task made them
-knowledge: lda
+knowledge: {use: lda, shrink: 0.1, towards: identity}
 pace: {use: synchronous, deadline: 5}
 evaluate: {every: 3}
 previews: false

@@ -17,7 +17,7 @@ model: {backbone: squeezenet1_1, embedding: all}     # the head sees what every 
 source: {scenario: stage-1-ct.yaml}
 training: {optimizer: adam, lr: 1.0e-4, batch: 16, epochs: 1, shift: 4, flip: true, loss: balanced, own_prior: true}
 evaluate: {every: 8}
-knowledge: {use: lda, shrink: 0.5, towards: diagonal, renew: 1.0}
+knowledge: {use: lda, shrink: 0.5, min_images_per_class: 3}
 save_predictions: true         # for intervals over patients
 variants:                      # the scenario itself, gossip-lda: neighbours average all layers, with a closed-form head
   server: &server {method: fedavg}

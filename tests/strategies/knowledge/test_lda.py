@@ -35,7 +35,13 @@ prepare_torch()
 SPEC = ModelSpec()
 MODEL = build_model(SPEC, 3, 1)
 START = MODEL.to_vector()
-COHORTS = {"train": blobs(24), "validation": blobs(0), "test": blobs(40, seed=9)}
+
+
+def number(cohort: Cohort) -> Cohort:
+    return replace(cohort, patients=np.arange(len(cohort)) // 2)
+
+
+COHORTS = {"train": number(blobs(24)), "validation": blobs(0), "test": blobs(40, seed=9)}
 RECIPE = Recipe(lr=0.05, batch=8, epochs=2)
 
 
@@ -51,7 +57,7 @@ def points(
     return centres[labels] + rng.normal(size=(n, width)) @ mix, labels.astype(np.int64)
 
 
-def closed(policy: LdaHead = LdaHead()) -> LdaTask:
+def closed(policy: LdaHead = LdaHead(0.1, "identity")) -> LdaTask:
     """Three classes, of which the blobs are two."""
     task = build_classifier("ct-01", MODEL, START, COHORTS, RECIPE, Full(), 1, 3)
     return LdaTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
@@ -63,25 +69,10 @@ def closed(policy: LdaHead = LdaHead()) -> LdaTask:
 def test_moments_of_parts_add_up_to_those_of_the_whole() -> None:
     found, labels = points()
     parts = [
-        compute_class_statistics(found[some], labels[some], 3, 1)
+        compute_class_statistics(found[some], labels[some], 3)
         for some in (slice(0, 90), slice(90, 100), slice(100, 400))
     ]
-    assert np.allclose(
-        sum(parts), compute_class_statistics(found, labels, 3, 1), rtol=1e-5, atol=1e-3
-    )
-
-
-def test_of_a_class_with_too_few_images_nothing_is_told() -> None:
-    found, labels = points()
-    few = np.flatnonzero(labels == 2)[4:]
-    fewer = np.delete(np.arange(400), few)
-    said = compute_class_statistics(found[fewer], labels[fewer], 3, min_images=5)
-    without = labels[fewer] != 2
-    assert np.array_equal(
-        said,
-        compute_class_statistics(found[fewer][without], labels[fewer][without], 3, min_images=1),
-    )
-    assert get_class_counts(said, 3).tolist()[2] == 0
+    assert np.allclose(sum(parts), compute_class_statistics(found, labels, 3), rtol=1e-5, atol=1e-3)
 
 
 # ---------------------------------------------------------------------- the LDA head
@@ -90,7 +81,7 @@ def test_of_a_class_with_too_few_images_nothing_is_told() -> None:
 def test_the_discriminant_is_that_of_the_textbook() -> None:
     """By numpy's own covariance, class by class."""
     found, labels = points()
-    weight, bias = fit_linear_discriminant(compute_class_statistics(found, labels, 3, 1), 3, 0.2)
+    weight, bias = fit_linear_discriminant(compute_class_statistics(found, labels, 3), 3, 0.2)
     means = np.stack([found[labels == label].mean(0) for label in range(3)])
     within = (
         sum(
@@ -114,7 +105,7 @@ def test_shrunk_towards_its_diagonal_it_does_not_care_in_which_unit_a_number_is_
         logits = []
         for scale in (np.ones(5), units):
             weight, bias = fit_linear_discriminant(
-                compute_class_statistics(found * scale, labels, 3, 1), 3, 0.5, towards
+                compute_class_statistics(found * scale, labels, 3), 3, 0.5, towards
             )  # type: ignore[arg-type]
             logits.append(found * scale @ weight.T + bias)
         assert np.allclose(*logits, rtol=1e-2, atol=1e-2) == alike
@@ -122,7 +113,7 @@ def test_shrunk_towards_its_diagonal_it_does_not_care_in_which_unit_a_number_is_
 
 def test_it_favours_no_class_for_being_frequent_and_does_not_care_for_scale() -> None:
     found, labels = points(4000)
-    known = compute_class_statistics(found, labels, 3, 1)
+    known = compute_class_statistics(found, labels, 3)
     weight, bias = fit_linear_discriminant(known, 3, 1e-3)
     right = (found @ weight.T + bias).argmax(1) == labels
     rates = [right[labels == label].mean() for label in range(3)]
@@ -137,7 +128,7 @@ def test_it_favours_no_class_for_being_frequent_and_does_not_care_for_scale() ->
 def test_a_class_that_nobody_told_of_is_never_chosen() -> None:
     found, labels = points()
     weight, bias = fit_linear_discriminant(
-        compute_class_statistics(found, np.minimum(labels, 1), 3, 1), 3, 0.1
+        compute_class_statistics(found, np.minimum(labels, 1), 3), 3, 0.1
     )
     assert 2 not in (1000 * found @ weight.T + bias).argmax(1)
 
@@ -145,7 +136,7 @@ def test_a_class_that_nobody_told_of_is_never_chosen() -> None:
 def test_embeddings_without_any_spread_within_classes_give_the_nearest_mean() -> None:
     found = np.repeat([[1.0, 0.0, 3.0], [0.0, 2.0, 3.0]], 4, 0)
     labels = np.repeat([0, 1], 4)
-    weight, bias = fit_linear_discriminant(compute_class_statistics(found, labels, 2, 1), 2, 0.1)
+    weight, bias = fit_linear_discriminant(compute_class_statistics(found, labels, 2), 2, 0.1)
     assert np.isfinite(weight).all()
     assert (found @ weight.T + bias).argmax(1).tolist() == labels.tolist()
 
@@ -163,7 +154,7 @@ def test_the_head_of_every_backbone_computes_the_discriminant(backbone: str) -> 
     rng = np.random.default_rng(1)
     width = LdaHead().extra_layout(spec, get_model_layout(spec, 3)).shapes[0][1]
     labels = np.arange(30) % 3
-    known = compute_class_statistics(rng.normal(size=(30, width)) + labels[:, None], labels, 3, 1)
+    known = compute_class_statistics(rng.normal(size=(30, width)) + labels[:, None], labels, 3)
     with_head = set_head_from_statistics(start, known, model.layout, 0.5)
     first = model.layout.spans[-2][0]
     assert with_head[:first].tobytes() == start[:first].tobytes()
@@ -209,19 +200,47 @@ def test_the_model_learns_as_it_would_without_and_its_moments_stand_behind() -> 
     assert np.array_equal(
         known,
         compute_class_statistics(
-            compute_embeddings(uncached(MODEL), model, cohort), cohort.labels, 3, 3
+            compute_embeddings(uncached(MODEL), model, cohort), cohort.labels, 3
         ),
     )
 
 
-def test_what_is_known_of_others_gives_way_by_as_much_as_is_renewed() -> None:
-    task = closed(LdaHead(renew=0.25))
+def test_statistics_of_trained_layers_are_replaced_in_every_round() -> None:
+    task = closed()
     before = np.concatenate((START, np.full(task.layout.size - len(START), 8.0, np.float32)))
-    model, known = task.split_vector(fitted(task, before))
-    own = compute_class_statistics(
-        compute_embeddings(uncached(MODEL), model, COHORTS["train"]), COHORTS["train"].labels, 3, 3
-    )
-    assert np.allclose(known, 0.75 * 8 + 0.25 * own)
+    assert np.array_equal(fitted(task, before), fitted(task))
+
+
+def test_frozen_features_are_not_trained_and_count_again_only_if_they_change() -> None:
+    task = closed()
+    task = replace(task, task=replace(task.task, transfer=Head()))
+    first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
+    assert task.split_vector(first.vector)[0].tobytes() == START.tobytes()
+    assert task.workload(0, CurrentData()).shared == task.layout.extra_names
+    merged = np.concatenate((START, 2 * task.split_vector(first.vector)[1]))
+    again = task.train_locally(merged, 1, CurrentData(), first.optimizer_state)
+    assert np.array_equal(again.vector, merged)
+    data = CurrentData(1, {"train": number(blobs(30))})
+    changed = task.train_locally(merged, 1, data, first.optimizer_state)
+    assert get_class_counts(changed.vector, 3).sum() == 30
+
+
+@pytest.mark.parametrize(
+    ("policy", "counts"),
+    [
+        (LdaHead(), [20, 4, 0]),
+        (LdaHead(min_images_per_class=5), [20, 0, 0]),
+        (LdaHead(min_patients=12), [20, 4, 0]),
+        (LdaHead(min_patients=13), [0, 0, 0]),
+        (LdaHead(min_patients=11, min_images_per_class=5), [0, 0, 0]),
+    ],
+)
+def test_small_classes_and_sites_are_left_out(policy: LdaHead, counts: list[int]) -> None:
+    task, labels = closed(policy), (np.arange(24) >= 20).astype(np.int64)
+    data = CurrentData(1, {"train": replace(COHORTS["train"], labels=labels)})
+    statistics = task.compute_frozen_statistics(task.initial_parameters(), 0, data)
+    assert get_class_counts(statistics, 3).tolist() == counts
+    assert statistics.any() == any(counts)
 
 
 def test_mirrored_images_are_told_of_too_and_add_up() -> None:
@@ -230,7 +249,7 @@ def test_mirrored_images_are_told_of_too_and_add_up() -> None:
     mirrored = Cohort(np.ascontiguousarray(cohort.pixels[:, :, ::-1]), cohort.labels, "grey")
     both = [
         compute_class_statistics(
-            compute_embeddings(uncached(MODEL), model, images), cohort.labels, 3, 3
+            compute_embeddings(uncached(MODEL), model, images), cohort.labels, 3
         )
         for images in (cohort, mirrored)
     ]
@@ -244,7 +263,10 @@ def test_what_is_scored_has_the_head_in_closed_form() -> None:
     vector = fitted(task)
     model, known = task.split_vector(vector)
     assert task.score(vector, "test", CurrentData(), 0) == task.task.score(
-        set_head_from_statistics(model, known, MODEL.layout, 0.1), "test", CurrentData(), 0
+        set_head_from_statistics(model, known, MODEL.layout, 0.1),
+        "test",
+        CurrentData(),
+        0,
     )
     assert task.score(vector, "test", CurrentData(), 0)["accuracy"] >= 0.8
     assert task.workload(0, CurrentData()).samples == 2 * 24 + 8
@@ -259,13 +281,13 @@ def test_what_is_scored_has_the_head_in_closed_form() -> None:
 def test_a_twin_of_one_class_tells_two_apart_by_what_it_heard_of_the_other() -> None:
     task, cohort = closed(), blobs(120)
     bright, dark = (np.flatnonzero(cohort.labels == label) for label in (1, 0))
-    own = Cohort(cohort.pixels[bright], cohort.labels[bright], "grey")
+    own = number(Cohort(cohort.pixels[bright], cohort.labels[bright], "grey"))
     one = replace(task, task=replace(task.task, transfer=Head(), cohorts={**COHORTS, "train": own}))
     heard = compute_class_statistics(
-        compute_embeddings(uncached(MODEL), START, cohort)[dark], cohort.labels[dark], 3, 3
+        compute_embeddings(uncached(MODEL), START, cohort)[dark], cohort.labels[dark], 3
     )
-    alone, wiser = fitted(one), fitted(one, np.concatenate((START, heard)))
-    assert one.task.score(one.split_vector(alone)[0], "test", CurrentData(), 0)["accuracy"] == 0.5
+    alone, wiser = fitted(one), fitted(one) + np.concatenate((0 * START, heard))
+    assert one.score(alone, "test", CurrentData(), 0)["accuracy"] == 0.5
     assert one.score(wiser, "test", CurrentData(), 0)["accuracy"] > 0.6
 
 
@@ -287,7 +309,7 @@ def test_equal_statistics_are_solved_once_and_changed_ones_again() -> None:
     def set_head(statistics: Vector, shrink: float) -> Vector:
         return set_head_from_statistics(START, statistics, MODEL.layout, shrink, solve=solve)
 
-    statistics = compute_class_statistics(*points(width=MODEL.layout.shapes[-2][1]), 3, 1)
+    statistics = compute_class_statistics(*points(width=MODEL.layout.shapes[-2][1]), 3)
     first = set_head(statistics, 0.1)
     assert np.array_equal(set_head(statistics.copy(), 0.1), first)
     assert len(calls) == 1

@@ -1,0 +1,69 @@
+"""Track which records of class statistics each twin's head was computed from."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from p2pftl.events import RecordsMerged
+from p2pftl.results.formatting import format_count
+from p2pftl.results.suspicion import abbreviate_names
+
+
+class RecordTracker:
+    """The last merge of records of each twin.
+
+    Attributes:
+        last: by twin; empty if the run exchanges no records
+    """
+
+    def __init__(self) -> None:
+        self.last: dict[str, RecordsMerged] = {}
+
+    def add(self, event: RecordsMerged) -> list[str]:
+        """Take note of a merge, and return the findings that no twin had before."""
+        known = set(self.list_findings()) if event.excluded or event.suspects else None
+        self.last[event.twin] = event
+        return [] if known is None else [one for one in _describe(event) if one not in known]
+
+    def list_findings(self) -> list[str]:
+        """Name the twins that are excluded or suspected."""
+        return sorted({one for event in self.last.values() for one in _describe(event)})
+
+    def describe(self) -> str:
+        """Say in one line whether all twins have one head, and what it lacks."""
+        events = self.last.values()
+        heads, used = len({event.head for event in events}), sorted({e.used for e in events})
+        who = format_count(len(events), "twin")
+        records = f"{used[0]} to " * (len(used) > 1) + format_count(used[-1], "record")
+        parts = [f"{who} with {'one head' if heads == 1 else f'{heads} heads'}, from {records}"]
+        if silent := {name for event in events for name in event.silent}:
+            parts.append(f"{abbreviate_names(silent)} published nothing")
+        return "; ".join([*parts, *filter(None, [self.describe_gaps()])])
+
+    def describe_gaps(self) -> str:
+        """Say who lacks whose records, "" if nobody does."""
+        gaps = {name: event.missing for name, event in self.last.items()}
+        if not (origins := set[str]().union(*gaps.values())):
+            return ""
+        twins = abbreviate_names({name for name, missing in gaps.items() if missing})
+        return f"records of {abbreviate_names(origins)} are missing at {twins}"
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the entry `records` of summary.json."""
+        keys = ("head", "temperature", "used", "missing", "silent", "excluded", "suspects")
+        return {
+            name: {key: getattr(event, key) for key in (*keys, "dropped")}
+            for name, event in sorted(self.last.items())
+        }
+
+
+def _describe(event: RecordsMerged) -> Iterator[str]:
+    for origin, reason in event.excluded.items():
+        yield f"the record of {origin} is excluded: {reason}"
+    for origin in event.suspects:
+        fate = "it is left out" if event.dropped else "exchange.suspects: drop leaves it out"
+        yield (
+            f"{origin} is a suspect: the other sites predict each other better without its record."
+            f" It may have wrong labels or an unlike scanner, or be an attacker; {fate}"
+        )
