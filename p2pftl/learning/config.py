@@ -175,6 +175,8 @@ class PretrainedSpec(ModelSpec):
         head: whether to take the head from the weights too, which must be a model of p2pftl
         embedding: input of the head: `all` is the mean over the image at several depths, `last`
             the backbone's own output
+        levels: number of depths, counted from the input, that the head sees; null for all. Class
+            statistics grow with the square of the embedding's width
         revision: branch, tag or commit on the hub; a run writes the commit into its scenario
         config_file: config.json to take instead of the hub's
         config_sha256: hash of the settings in config.json; others are refused. A run writes it into
@@ -190,6 +192,7 @@ class PretrainedSpec(ModelSpec):
     backbone: str = field(default="", metadata={"key": False})  # type: ignore[assignment]
     adapters: int = field(default=0, metadata={"key": False})
     embedding: Embedding = "all"
+    levels: Annotated[int, Ge(1)] | None = None
     revision: str | None = None
     config_file: str | None = None
     config_sha256: str | None = None

@@ -90,6 +90,8 @@ class PretrainedNetwork(GroupedNetwork):
         self.levels: list[Level] = []
         self._has_own_embedding, self._channels_last = True, False
         groups, width = self._inspect(multilevel=spec.embedding == "all")
+        if spec.levels is not None:
+            width = self._keep_levels(spec.levels)
         self.head = nn.Linear(width * (2 if spec.volume_slices else 1), outputs)
         # A generator of its own: libraries draw different numbers of values for their layers.
         generator = torch.Generator().manual_seed(torch.initial_seed())
@@ -165,6 +167,16 @@ class PretrainedNetwork(GroupedNetwork):
         )
         width = sum(part.shape[1] for part in summaries) + self._has_own_embedding * own.shape[1]
         return group_modules(blocks, used), width
+
+    @torch.no_grad()
+    def _keep_levels(self, count: int) -> int:
+        """Let the head see only the first levels, and return the embedding's width."""
+        if count > len(self.levels):
+            problem = f"the head sees {len(self.levels)} depths of this network, not {count}"
+            fix = "use a smaller number with embedding: all, or leave it out"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, where="model.levels", fix=fix)
+        self.levels, self._has_own_embedding = self.levels[:count], False
+        return self._embed_slices(torch.zeros(1, 1, self.image_size, self.image_size)).shape[1]
 
     def _find_end(self, blocks: Sequence[str], number: int) -> Level:
         """Return the output of a block; a bare convolution has its norm and ReLU behind it."""
