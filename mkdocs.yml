@@ -72,6 +72,7 @@ nav:
       - Run on a cluster: cluster.md
       - Run under Slurm: slurm.md
       - Segment volumes: segmentation.md
+      - Choose a method: methods.md
       - Detect lesions: detection.md
       - Simulate a scanner: twin.md
       - Watch a real scanner: twin-sync.md

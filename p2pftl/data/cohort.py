@@ -165,6 +165,10 @@ class Cohort:
     def __len__(self) -> int:
         return len(self.labels)
 
+    def number_patients(self) -> npt.NDArray[np.int64]:
+        """Return `patients`, [N]; without them every image counts as one."""
+        return np.arange(len(self)) if self.patients is None else self.patients
+
     @property
     def inference_batch(self) -> int:
         """Number of images that a network gets at once where it is not trained."""

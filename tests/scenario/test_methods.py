@@ -77,7 +77,8 @@ def test_nothing_of_the_former_method_is_left_after_a_switch(tmp_path: Path, for
     resolved = tmp_path / "resolved.yaml"
     resolved.write_text(dump_scenario(load_scenario(write(tmp_path, method=former))))
     for method in ("gossip", "fedavg"):
-        expected = dump_method(load_scenario(write(tmp_path, method=method)))
+        shared = METHODS[former].conditions
+        expected = dump_method(load_scenario(write(tmp_path, method=method, **shared)))
         assert dump_method(load_scenario(resolved, method=method)) == expected
 
 

@@ -147,9 +147,8 @@ class StatisticsTask(ExtendedParametersTask[P]):
 
     def select_rows(self, images: Cohort) -> npt.NDArray[np.bool_]:
         """Return which of the twin's training images its statistics may hold, [images]."""
-        assert images.patients is not None
         is_allowed = np.bincount(images.labels)[images.labels] >= self.policy.min_images_per_class
-        patients = len(np.unique(images.patients[is_allowed]))
+        patients = len(np.unique(images.number_patients()[is_allowed]))
         return is_allowed & (patients >= self.policy.min_patients)
 
     def compute_own_statistics(
@@ -232,12 +231,11 @@ class LdaTask(StatisticsTask[LdaHead]):
             weight: factor on the twin's own statistics in `total`
         """
         cohort, classes = self.task.cohort("train", data), self.task.classes
-        assert cohort.patients is not None
         model, rows = self.split_vector(vector)[0], self.select_rows(cohort)
         views = [
             self.task.embed_images(model, v, round, data)[rows] for v in self._list_views(data)
         ]
-        labels, patients = cohort.labels[rows], cohort.patients[rows]
+        labels, patients = cohort.labels[rows], cohort.number_patients()[rows]
         # Ordered by class, so that each fold gets patients of each class.
         _, first, inverse = np.unique(patients, return_index=True, return_inverse=True)
         folds = labels[first].argsort(kind="stable").argsort()[inverse] % CALIBRATION_FOLDS

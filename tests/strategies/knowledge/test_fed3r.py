@@ -25,7 +25,7 @@ NOW = CurrentData()
 def test_summed_moments_give_the_ridge_regression_of_all_images() -> None:
     embeddings, labels = points(300)
     parts = (slice(0, 50), slice(50, 180), slice(180, 300))
-    merged = sum(compute_class_statistics(embeddings[p], labels[p], 3, 1) for p in parts) / 3
+    merged = sum(compute_class_statistics(embeddings[p], labels[p], 3) for p in parts) / 3
     weight, bias = fit_ridge_regression(merged.astype(np.float32), 3, 0.01)
     centred = embeddings - embeddings.mean(0)
     targets = np.eye(3)[labels]
@@ -50,7 +50,7 @@ def test_the_first_round_computes_a_head_and_the_next_one_trains_it(solver: str)
     assert model.tobytes() == START.tobytes()
     cohort = COHORTS["train"]
     embeddings = compute_embeddings(uncached(MODEL), START, cohort)
-    own = compute_class_statistics(embeddings, cohort.labels, 3, 1)
+    own = compute_class_statistics(embeddings, cohort.labels, 3)
     assert statistics.tobytes() == own.tobytes()
     assert task.score(first.vector, "test", NOW, 0)["accuracy"] > 0.5
 
