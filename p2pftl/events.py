@@ -356,6 +356,22 @@ class OwnPredictionsRecorded(Event):
     classes: bytes
 
 
+@dataclass(frozen=True, kw_only=True)
+class OwnPriorCompared(Event):
+    """Scores on the test images of a twin's own site, without and with `training.own_prior`.
+
+    Attributes:
+        confusions: the two confusion matrices; rows are true classes
+        losses: the two mean cross-entropies, None if one is not finite
+        frequent: the most frequent class among the twin's training images
+    """
+
+    round: int
+    confusions: Sequence[Sequence[Sequence[int]]]
+    losses: Sequence[float | None]
+    frequent: int
+
+
 def fits_prediction_limit(predictions: Mapping[str, bytes], twins: int) -> bool:
     """Return whether all `twins` may record such predictions: up to MAX_PREDICTION_BYTES in all."""
     return twins * sum(map(len, predictions.values())) <= MAX_PREDICTION_BYTES
@@ -610,6 +626,7 @@ EVENT_TYPES: dict[str, type[Event]] = {
         Scored,
         PredictionsRecorded,
         OwnPredictionsRecorded,
+        OwnPriorCompared,
         RoundDone,
         CloudMerged,
         CloudMissed,

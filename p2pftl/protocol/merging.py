@@ -9,9 +9,11 @@ from typing import Any
 import numpy as np
 
 from p2pftl.events import (
+    Event,
     ExchangeMeasured,
     Merged,
     OwnPredictionsRecorded,
+    OwnPriorCompared,
     PredictionsRecorded,
     Scored,
     fits_prediction_limit,
@@ -199,7 +201,7 @@ def score_twin_model(
     data: CurrentData,
     settings: ProtocolSettings,
     test: CurrentData,
-) -> Iterator[Scored | PredictionsRecorded | OwnPredictionsRecorded]:
+) -> Iterator[Event]:
     """Score a twin's model on its own validation studies, then on the test images.
 
     The scores on the test images of all sites also hold the metrics of the other test sets. Cohorts
@@ -213,6 +215,8 @@ def score_twin_model(
         metrics = drop_overflows(task.score(vector, split, studies, round))
         predictions, own_predictions = metrics.pop("answers", None), None
         known = {"own": metrics.pop("own_test", None)}
+        if comparison := metrics.pop("own_prior", None):
+            yield OwnPriorCompared(t=t, twin=name, round=round, **comparison)
         for metric in settings.metrics if metrics else ():
             if metric.test and split == "test":
                 scores = known.get(metric.test) or task.score(

@@ -192,6 +192,7 @@ class RunState:
         self.exchange_gains = ExchangeGains()
         self.privacy_spent: dict[str, events.PrivacySpent] = {}  # the last of each twin
         self.suspicion = SuspicionTracker()
+        self.own_prior: dict[str, events.OwnPriorCompared] = {}
         self.secure_sums, self.records = SecureSums(), RecordTracker()
         self.score_counts: Counter[str] = Counter()
         self.notes: deque[TickerNote] = deque(maxlen=64)
@@ -465,6 +466,10 @@ class RunState:
                 text = f"the rule of {event.twin} accepted none of the models that it received"
                 self._add_note(event.t, "warn", text)
 
+    def _on_own_prior(self, event: events.OwnPriorCompared) -> None:
+        if event.twin not in self.attackers:
+            self.own_prior[event.twin] = event
+
     def _on_records_merged(self, event: events.RecordsMerged) -> None:
         for finding in self.records.add(event):
             self._add_note(event.t, "warn", finding, kind=finding)
@@ -647,6 +652,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.UpdateRefused: RunState._on_update_refused,
     events.ExchangeMeasured: RunState._on_exchanged,
     events.Merged: RunState._on_merged,
+    events.OwnPriorCompared: RunState._on_own_prior,
     events.RecordsMerged: RunState._on_records_merged,
     events.SecureSumCompleted: RunState._on_secure_sum,
     events.SecureSumAborted: RunState._on_secure_sum,

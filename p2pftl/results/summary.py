@@ -17,6 +17,7 @@ from p2pftl.atomic_write import write_atomically
 from p2pftl.events import Event
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.results.fleet import ScannerState
+from p2pftl.results.own_prior import summarize_own_prior
 from p2pftl.results.privacy import summarize_privacy
 from p2pftl.results.run_state import ParticipantStatus, RunState
 from p2pftl.results.sites import summarize_sites
@@ -134,6 +135,8 @@ class RunSummary:
             content["privacy"] = privacy
         if run_state.plan and "secure_aggregation" in run_state.plan.facts:
             content["secure_aggregation"] = run_state.secure_sums.to_dict()
+        if run_state.own_prior:
+            content["own_prior"] = summarize_own_prior(run_state.own_prior.values())
         if run_state.records.last:
             content["records"] = run_state.records.to_dict()
         if local_baseline:

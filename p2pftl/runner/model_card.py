@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -52,6 +53,11 @@ def describe_models(plan: Plan) -> dict[str, dict[str, Any]]:
         classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
         classes = scenario.task.list_output_classes(classes, trains=twin not in held_out)
         cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
+        if scenario.training.own_prior and scenario.privacy is None:  # no noise covers the counts
+            counts = Counter(sample.label for sample in plan.shards[twin].train)
+            labels = range(len(classes))[:: -1 if twin in scenario.data.permuted_labels else 1]
+            total = counts.total() + len(classes)
+            cards[twin]["own_prior"] = [(counts[label] + 1) / total for label in labels]
     return cards
 
 
@@ -126,7 +132,7 @@ def _list_caveats(plan: Plan) -> list[str]:
     caveat = getattr(scenario.knowledge, "caveat", "")
     caveats = {
         caveat: bool(caveat),
-        "scores on the site's own patients added its class prior, which is not in this file": (
+        "scores on the site's own patients added its class prior, which the outputs lack": (
             scenario.training.own_prior
         ),
         "its epsilon is that of this site's patients; other sites keep their own account": (

@@ -484,6 +484,11 @@ def _format_closing_lines(
                 f" ({margin:+.3f} against the local-only baseline)" if margin is not None else ""
             )
             yield f"mean {kind} {metric.title}{whose} {value:.3f}{against}"
+    if (prior := document.get("own_prior")) and prior["with"]["rare_images"]:
+        yield "own site without / with its prior: " + ", ".join(
+            f"{title} {prior['without'][key]:.3f} / {prior['with'][key]:.3f}"
+            for key, title in (("accuracy", "accuracy"), ("rare_sensitivity", "rarer classes"))
+        )
     yield from _describe_recoveries(page.parent, outcome)
     if "privacy" in document:
         yield f"privacy {describe_spent_privacy(document['privacy'])}"

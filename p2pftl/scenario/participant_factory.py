@@ -293,9 +293,14 @@ class ParticipantFactory:
             knowledge=self.settings.knowledge,
             feature_cache=self.feature_cache,
             extra_metrics=self.extra_metrics,
-            own_test_rows=self.shards[name].find_own_test_rows() if "own_test" in cohorts else (),
+            own_test_rows=self._find_own_test_rows(name) if "own_test" in cohorts else (),
         )
         return self.task.build_task(setup)
+
+    def _find_own_test_rows(self, name: str) -> tuple[int, ...]:
+        shard = self.shards[name]
+        is_all_own = getattr(self.source, "at_site", False)
+        return tuple(range(len(shard.test))) if is_all_own else shard.find_own_test_rows()
 
     def _build_device_link(self, name: str, cohorts: Mapping[str, Cohort]) -> DeviceLink | None:
         """Return the link of a twin to its scanner, None without devices and arriving studies."""

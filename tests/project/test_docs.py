@@ -632,6 +632,7 @@ def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: No
     # these only with their section of the scenario, where they are tested
     assert top == flat | {"source", "attackers", "privacy", "secure_aggregation"} | {
         "records",
+        "own_prior",
         "sites",
         "messages.queued",
     }

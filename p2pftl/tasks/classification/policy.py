@@ -89,10 +89,15 @@ class Classification(NetworkTask):
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
     ) -> Mapping[str, Sequence[Any]]:
-        """Return the most likely class, and the probability of each."""
+        """Return the most likely class, the probability of each, and that with a site's prior."""
         from p2pftl.tasks.image_network import compute_answers
 
-        return tabulate_classes(compute_answers(network, cohort), card["classes"])
+        logits = compute_answers(network, cohort)
+        columns = tabulate_classes(logits, card["classes"])
+        if prior := card.get("own_prior"):
+            own = tabulate_classes(logits + logits.new_tensor(prior).log(), card["classes"])
+            columns["with site prior"] = own["prediction"]
+        return columns
 
     def build_task(self, setup: TwinSetup) -> Task:
         from p2pftl.tasks.classification.task import ClassificationTask

@@ -8,12 +8,14 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+import torch
 from torch import Tensor
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.metrics import (
+    compute_classification_metrics,
     compute_log_priors,
     flatten_score,
     iterate_logits,
@@ -42,7 +44,8 @@ class ClassificationTask(NetworkLearner):
         """Return the metrics of `vector`; outputs of layers frozen in `round` may be cached.
 
         The test split also gives the predictions, and so does the own one where they differ.
-        With `own_test_rows` it holds the metrics of the own one too, as "own_test".
+        With `own_test_rows` it holds the metrics of the own one too, as "own_test", and what the
+        prior changes there, as "own_prior".
         """
         cohort = self.cohort(split, data)
         if len(cohort) == 0:
@@ -63,10 +66,28 @@ class ClassificationTask(NetworkLearner):
             log_priors=log_priors,
         )
         metrics = flatten_score(score)
-        if split == "test" and self.own_test_rows:  # so that no image is run twice
-            own_logits = logits[list(self.own_test_rows)]
-            metrics["own_test"] = self.score_outputs(own_logits, "own_test", data)
+        if split == "test" and (rows := list(self.own_test_rows)):
+            if len(self.cohort("own_test", data)):  # so that no image is run twice
+                metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
+            if self.recipe.own_prior:
+                labels = self.cohort(split, data).labels[rows]
+                metrics["own_prior"] = self._compare_priors(logits[rows], labels, data)
         return metrics
+
+    def _compare_priors(
+        self, logits: Tensor, labels: npt.NDArray[np.int64], data: CurrentData
+    ) -> dict[str, Any]:
+        """Return the fields of `OwnPriorCompared` for the test images of the own site."""
+        log_priors = compute_log_priors(self.cohort("train", data).labels, self.classes)
+        scores = [
+            compute_classification_metrics(logits + added, torch.from_numpy(labels))
+            for added in (0.0, torch.from_numpy(log_priors).to(logits))
+        ]
+        return {
+            "confusions": [score["confusion"] for score in scores],
+            "losses": [score["loss"] for score in scores],
+            "frequent": int(log_priors.argmax()),
+        }
 
     def embed_images(
         self, vector: Vector, cohort: Cohort, round: int, data: CurrentData
