@@ -206,7 +206,7 @@ def _describe(scenario: Scenario) -> str:
 def _name_after_method(scenario: Scenario) -> str:
     """Return the name of a scenario's method and knowledge policy; no variant has that name."""
     name = identify_method(dump_method(scenario))
-    if scenario.knowledge and not (name in METHODS and "knowledge" in METHODS[name].keys):
+    if scenario.knowledge and not (name in METHODS and "knowledge" in METHODS[name].presets):
         name += f"-{get_policy_name(scenario.knowledge).rpartition(':')[2]}"
     while name in scenario.variants:
         name += "-default"

@@ -39,6 +39,11 @@ class Method:
     conditions: Mapping[str, Any] = field(default_factory=dict)
 
     @property
+    def presets(self) -> Mapping[str, Any]:
+        """Values of all keys that it sets."""
+        return {**self.keys, **self.conditions}
+
+    @property
     def gossips(self) -> bool:
         return bool(self.keys["partners"] != "none")
 
@@ -134,8 +139,7 @@ def expand_method(document: Document) -> Document:
     if name is None:
         return document
     place = document.place(("method",))
-    method = find_method(name, place)
-    for key, preset in (*method.keys.items(), *method.conditions.items()):
+    for key, preset in find_method(name, place).presets.items():
         given = document.value.get(key)
         if key not in document.value:
             document = _set_preset(document, (key,), preset, place)

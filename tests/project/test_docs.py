@@ -508,7 +508,7 @@ def test_scenario_page_lists_every_key_with_its_default(title: str) -> None:
 def test_scenario_page_lists_every_method_with_its_keys() -> None:
     table = rows(section("docs/scenario.md", "method"))
     shown = {name.strip("`"): yaml.safe_load(keys.strip("`")) for name, _, keys in table}
-    assert shown == {name: {**method.keys, **method.conditions} for name, method in METHODS.items()}
+    assert shown == {name: method.presets for name, method in METHODS.items()}
 
 
 def number(text: str) -> object:
