@@ -1,16 +1,36 @@
 """Requirements that a policy declares on the other keys of a scenario.
 
-The core reads the attribute `requires` of every policy and never compares a policy's name, so a
-user's policy gets the same checks as a built-in one.
+The core reads the attribute `requires` and calls the method `find_conflicts(scenario)` of every
+policy and section that has them. It never compares a policy's name, so a user's policy gets the
+same checks as a built-in one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pftl import codes
+
+LEAVE_OUT = "leave it out"
+
+
+class Conflict(NamedTuple):
+    """A key of a scenario that does not fit the others.
+
+    Attributes:
+        path: the key to report, dotted or as its parts: "training.lr" or ("attacks", 0, "use")
+        where: place of the error if it is in another file, such as a topology file
+        key: whether the key is wrong, not its value
+    """
+
+    path: str | tuple[str | int, ...]
+    problem: str
+    fix: str = LEAVE_OUT
+    code: str = codes.CONFLICTING_SETTINGS
+    where: str = ""
+    key: bool = False
 
 
 @dataclass(frozen=True)

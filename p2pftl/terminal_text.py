@@ -7,6 +7,7 @@ them: move the cursor, hide text, change its order. They are shown as \x1b inste
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import TextIO
 
 # C0 without tab and line feed, DEL, C1, direction overrides and isolates, lone surrogates
@@ -34,3 +35,11 @@ def format_count(count: int, singular: str) -> str:
 def rename_patients(text: str, group: str) -> str:
     """Return a sentence about patients in terms of `Catalogue.group`: "6 test blocks"."""
     return re.sub(r"\bpatient(?=s?\b)", group, text)
+
+
+def join_names(names: Iterable[object]) -> str:
+    """Join names: "a", "a and b", "a, b and c"; more than five end in "and 12 more"."""
+    shown = [str(name) for name in names]
+    if len(shown) > 5:
+        shown = [*shown[:4], f"{len(shown) - 4} more"]
+    return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)

@@ -19,7 +19,6 @@ from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.params import Vector, gather_ranges, scatter_ranges
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.partners import NoPartners
 
 LEAST_LOSS = 1e-7  # what float32 leaves of a cross-entropy near 0
 
@@ -76,7 +75,7 @@ def _train_shadows(
     vectors = {name: twin.task.initial_parameters() for name, twin in twins.items()}
     states: dict[str, FlatOptimizerState | None] = dict.fromkeys(twins)
     layout = next(iter(twins.values())).task.layout
-    exchanges = not isinstance(scenario.partners, NoPartners) or scenario.cloud is not None
+    exchanges = scenario.exchanges
     for round in range(scenario.rounds):
         for name, twin in twins.items():
             if inside[name].any():

@@ -22,7 +22,6 @@ from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_source_task
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.strategies.partners import NoPartners
 
 BOUND_CONDITIONS = ("start", "test", "studies", "rounds")
 """Conditions that a bound must share with the method that it bounds."""
@@ -75,7 +74,7 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
     )
     settings = {item.name: getattr(task, item.name) for item in fields(task) if item.init}  # type: ignore[arg-type]
     settings.pop("weights", None)  # their content counts, not where they are
-    exchanges = scenario.cloud is not None or not isinstance(scenario.partners, NoPartners)
+    exchanges = scenario.exchanges
     initial = settings.keys() if task.initial_settings is None else task.initial_settings
     if isinstance(model, PretrainedSpec):  # a bound has data.size written out
         model = replace(model, sets_data_size=False)

@@ -228,11 +228,13 @@ class DataSource(Protocol):
         has_boxes: True if read() returns BoxCohorts, which only detectors can use
         has_masks: True if read() returns VolumeCohorts, which only segmentation can use
         targets: names of the values that each image has instead of a class
+        is_grey: True if its images never have CT numbers
     """
 
     has_boxes: ClassVar[bool] = False
     has_masks: ClassVar[bool] = False
     targets: tuple[str, ...] = ()
+    is_grey: ClassVar[bool] = False
 
     @property
     def size(self) -> int: ...

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl import codes
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError, suggest_name
+from p2pftl.inference.card_checks import check_card, check_card_for_task
 from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.params import Vector
@@ -20,7 +21,6 @@ from p2pftl.policy_files import CODE_FOLDER, find_policy_file
 from p2pftl.results.summary import SUMMARY_FILE
 from p2pftl.runner.run_folder import MODELS_FOLDER
 from p2pftl.scenario.architecture import read_architecture
-from p2pftl.scenario.checks.model_card import check_card, check_card_for_task
 from p2pftl.scenario.load import iterate_texts
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.tasks.probes import (

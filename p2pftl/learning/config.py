@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
@@ -16,6 +17,7 @@ from p2pftl.errors import ScenarioError
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.policy_files import NetworkFile, OwnFunction
 from p2pftl.registry import FunctionOrName
+from p2pftl.requirements import Conflict
 
 Backbone = Literal[
     "compact", "squeezenet1_1", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"
@@ -345,6 +347,31 @@ class Recipe:
         else:
             factor = self.decay ** (round - self.warmup)
         return replace(self, lr=self.lr * factor, decay=1.0, schedule="constant", warmup=0)
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        """Yield the keys that would have no effect; `check_optimizer` does what needs torch."""
+        if self.augment is not None and self.views is not None:
+            problem = "`augment` makes new images each time, so none are fixed"
+            yield Conflict("training.views", problem)
+        for key in sorted(self.optimizer_args.keys() & {"lr", "momentum", "weight_decay"}):
+            problem = f"{key} has a key of its own"
+            yield Conflict("training.optimizer_args", problem, f"use training.{key}")
+        if self.momentum is not None and self.optimizer in ("adam", "adamw"):
+            fix = "leave it out, or use optimizer_args: {betas: [0.9, 0.999]}"
+            problem = f"{self.optimizer} has betas instead of momentum"
+            yield Conflict("training.momentum", problem, fix)
+        if self.decay < 1 and self.schedule == "cosine":
+            problem = "decay and schedule: cosine both lower the learning rate"
+            yield Conflict("training.decay", problem, "keep one of them")
+        if self.warmup >= self.rounds:
+            problem = f"no round after the warm-up is left of {self.rounds}"
+            fix = "it counts rounds, not steps: use a smaller number, or more rounds"
+            yield Conflict("training.warmup", problem, fix)
+        rate_changes = self.decay < 1 or self.schedule != "constant" or self.warmup > 0
+        if self.optimizer == "rprop" and rate_changes and not self.reset_optimizer:
+            problem = "rprop reads the learning rate only when it is reset"
+            fix = "use true, or leave out decay, schedule and warmup"
+            yield Conflict("training.reset_optimizer", problem, fix)
 
 
 @dataclass(frozen=True)

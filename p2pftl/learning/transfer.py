@@ -11,15 +11,18 @@ from __future__ import annotations
 
 import re
 from abc import abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol, final
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, final
 
 from annotated_types import Ge, Interval, Le
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError
+from p2pftl.learning.config import ModelSpec
 from p2pftl.params import ParameterLayout
+from p2pftl.registry import get_policy_name
+from p2pftl.requirements import Conflict
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -62,9 +65,11 @@ class Transfer(Protocol):
 
     Attributes:
         fixed: True if `shared` is the same in every round
+        trains_head_only: True if the features never change
     """
 
     fixed: ClassVar[bool] = True
+    trains_head_only: ClassVar[bool] = False
 
     @abstractmethod
     def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
@@ -142,6 +147,8 @@ class PartialTransfer(Transfer):
 class Head(PartialTransfer):
     """Train and share only the head; the features do not change (linear probe)."""
 
+    trains_head_only: ClassVar[bool] = True
+
     def select(self, layout: ParameterLayout) -> Iterable[str]:
         return ()
 
@@ -184,6 +191,15 @@ class Adapters(PartialTransfer):
                 fix="add them, for example model: {adapters: 8}",
             )
         return adapters
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        model, problem = scenario.model, "only adapters are trained, but the model has none"
+        if model.adapters:
+            return
+        fix = "add adapters to the model, model: {adapters: 8}, or use transfer: head"
+        if type(model) is not ModelSpec or "model.adapters" in scenario.task.unsupported:
+            fix = "use transfer: lora; only the built-in classifiers can have adapters"
+        yield Conflict("transfer", problem, fix)
 
 
 @dataclass(frozen=True)
@@ -293,6 +309,16 @@ class DFedPGP(FedRep):
         head, body = plan.phases
         head = replace(head, lr_factors={layout.depth - 1: self.head_lr_factor})
         return replace(plan, phases=(head, body))
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        """Yield a conflict unless bodies travel by push-sum, or not at all as in local training."""
+        if scenario.cloud is not None:
+            problem = "dfedpgp is a method without a server, but there is a cloud"
+            yield Conflict("cloud", problem, "leave it out, or use transfer: fedrep")
+        elif scenario.gossips and not getattr(scenario.aggregator, "requires_every_update", False):
+            aggregator = get_policy_name(scenario.aggregator)
+            problem = f"dfedpgp merges bodies by push-sum, but the aggregator is {aggregator}"
+            yield Conflict("transfer", problem, "use aggregator: push_sum, or transfer: fedrep")
 
 
 @dataclass(frozen=True)

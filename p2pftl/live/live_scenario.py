@@ -25,7 +25,6 @@ from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.pretraining import pin_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario, dump_yaml
-from p2pftl.strategies.partners import NoPartners
 from p2pftl.world.links import Link
 from p2pftl.world.topology import CLOUD
 
@@ -90,7 +89,7 @@ def outline_plan(plan: Plan) -> Outline:
     for name in names:
         for round in range(min(scenario.rounds, OUTLINED_ROUNDS)):
             receivers[name].update(find_round_partners(plan.topology, settings, name, round)[0])
-        if scenario.rounds > OUTLINED_ROUNDS and not isinstance(scenario.partners, NoPartners):
+        if scenario.rounds > OUTLINED_ROUNDS and scenario.gossips:
             receivers[name] |= (
                 {*names} - {name}
                 if not plan.topology.static
@@ -103,7 +102,7 @@ def outline_plan(plan: Plan) -> Outline:
     rounds = {*range(min(scenario.rounds, OUTLINED_ROUNDS)), scenario.rounds - 1}
     shared = {plan.transfer.plan(round, plan.layout).shared for round in rounds}
     deadline = settings.pace.closing_time(0.0, all_received=False) or ASYNCHRONOUS_DEADLINE
-    if scenario.cloud and isinstance(scenario.partners, NoPartners):
+    if scenario.cloud and not scenario.gossips:
         deadline = scenario.cloud.deadline
     secure = scenario.secure_aggregation
     return Outline(

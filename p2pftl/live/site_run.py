@@ -42,7 +42,6 @@ from p2pftl.runner.run import finish_run, repeat_status, write_results
 from p2pftl.runner.run_folder import SINKS_FOLDER
 from p2pftl.runner.run_pass import PassOutcome, create_planned_event
 from p2pftl.runner.signals import InterruptHandler, block_signals
-from p2pftl.strategies.partners import AllNeighbours
 from p2pftl.terminal_text import print_text
 from p2pftl.world.topology import CLOUD
 
@@ -357,7 +356,7 @@ class _SiteRun:
                 for round in range(settings.rounds - settings.fine_tune)
             )
             most = max((s.heard.get(name, 0) for s in statuses.values() if s), default=0)
-            is_fixed = plan.topology.static and isinstance(settings.partners, AllNeighbours)
+            is_fixed = plan.topology.static and getattr(settings.partners, "chooses_all", False)
             if 2 * (count := most if is_fixed else heard[name]) < rounds:
                 yield f"{name} took part in only {count} of {rounds} rounds"
 

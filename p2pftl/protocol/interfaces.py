@@ -187,6 +187,8 @@ class Codec(Protocol):
     Attributes:
         partial: True if a payload leaves elements out. A twin then remembers what it has sent. The
             cloud has no values to fill the gaps with, so it is sent everything (dense).
+
+    A codec that sends every value unchanged says so by `exact`.
     """
 
     partial: ClassVar[bool]
@@ -296,6 +298,8 @@ class Partners(Protocol):
     Attributes:
         directed: True if only the twin that chose an edge sends over it; False if both ends send
             (symmetric mixing)
+
+    A policy that always chooses all neighbours, or none, says so by `chooses_all`, `chooses_none`.
     """
 
     directed: ClassVar[bool]

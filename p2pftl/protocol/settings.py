@@ -22,7 +22,6 @@ from p2pftl.protocol.interfaces import (
 from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.protocol.transport.messages import SECURE_KINDS, MessageExpectation
 from p2pftl.strategies.codecs import Dense
-from p2pftl.strategies.pace import Synchronous
 from p2pftl.world.topology import CLOUD
 
 
@@ -111,7 +110,7 @@ class ProtocolSettings:
     @cached_property
     def witnesses(self) -> int:
         """Number of twins that must confirm the round that another claims; at most all others."""
-        wanted = self.pace.witnesses if isinstance(self.pace, Synchronous) else 1
+        wanted: int = getattr(self.pace, "witnesses", 1)
         return max(1, min(wanted, len(self.everyone) - 2))
 
     @cached_property

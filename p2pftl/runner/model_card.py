@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pftl import __version__
+from p2pftl.attacks.script import describe_attacks
 from p2pftl.data.cohort import Cohort, DataSource, Sample
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
@@ -16,7 +17,6 @@ from p2pftl.learning.networks.model_file import CARD_FORMAT
 from p2pftl.results.privacy import describe_guarantee
 from p2pftl.results.run_state import RunState
 from p2pftl.results.suspicion import abbreviate_names
-from p2pftl.scenario.checks.attacks import describe_attacks
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
 

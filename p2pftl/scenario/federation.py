@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import Any, Self
 
 from p2pftl import codes
+from p2pftl.attacks.script import check_backdoor_target
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.scanner import Scanner
@@ -16,17 +17,14 @@ from p2pftl.data.split import ScannerSplit
 from p2pftl.errors import DataError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.extension import has_extra_parameters
-from p2pftl.learning.transfer import Head
 from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
+from p2pftl.protocol.security.section import SecuritySection
 from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
 from p2pftl.rng import derive_seed
-from p2pftl.scenario.checks.attacks import check_backdoor_target
-from p2pftl.scenario.checks.consistency import get_device_day
-from p2pftl.scenario.checks.devices import check_devices
+from p2pftl.scanner.simulator.section import check_devices
 from p2pftl.scenario.pretraining import measure_backbone, pin_scenario
 from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.security import SecuritySection
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.tasks.interfaces import DataShape
 from p2pftl.world.device_incidents import convert_to_seconds
@@ -176,7 +174,8 @@ class Federation:
         }
         scenario = self.scenario
         size = measure_backbone(scenario.model)
-        is_frozen = isinstance(scenario.model, PretrainedSpec) and scenario.transfer == Head()
+        is_pretrained = isinstance(scenario.model, PretrainedSpec)
+        is_frozen = is_pretrained and getattr(scenario.transfer, "trains_head_only", False)
         return pack_participants(speeds, separate, scenario.twins_per_actor, cores, size, is_frozen)
 
     def prepare_data(self, progress: ProgressCallback) -> Self:
@@ -256,7 +255,7 @@ def build_federation(scenario: Scenario) -> Federation:
     catalogue = data.source.list_samples(scanners, scenario.seed)
     scenario.task.check_data(catalogue)
     check_backdoor_target(scenario, catalogue.classes)
-    incidents = convert_to_seconds(scenario.incidents, get_device_day(scenario))
+    incidents = convert_to_seconds(scenario.incidents, scenario.day_s)
     check_devices(scenario, incidents, catalogue, scanners)
     incidents = draw_absences(incidents, topology.names, scenario.seed)
     shards = make_twin_shards(
@@ -307,9 +306,8 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
             arrivals=None,
             security=SecuritySection(),
         )
-    exchanges = not isinstance(scenario.partners, NoPartners) or scenario.cloud is not None
-    if not exchanges:
+    if not scenario.exchanges:
         scenario = replace(scenario, secure_aggregation=None)
-    if exchanges or not has_extra_parameters(scenario.knowledge):
+    if scenario.exchanges or not has_extra_parameters(scenario.knowledge):
         return scenario
     return replace(scenario, knowledge=scenario.knowledge.without_exchange())

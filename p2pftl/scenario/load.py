@@ -15,12 +15,8 @@ from p2pftl import codes
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.errors import P2pftlError, ScenarioError, TopologyError, UsageError, suggest_name
 from p2pftl.policy_files import find_policy_files
-from p2pftl.scenario.checks.consistency import (
-    Contradiction,
-    check_kernel_names,
-    find_contradictions,
-)
-from p2pftl.scenario.checks.source_task import find_source_conflicts, prepare_source_scenario
+from p2pftl.requirements import Conflict
+from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.methods import apply_within_method, expand_method, switch_method
 from p2pftl.scenario.parsing.dataclass_forms import Section, fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error, make_scenario_error
@@ -34,6 +30,7 @@ from p2pftl.scenario.parsing.overrides import (
 from p2pftl.scenario.parsing.yaml_text import Document, read_document
 from p2pftl.scenario.pretraining import fit_data_to_model
 from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_scenario
 
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
 
@@ -158,8 +155,8 @@ def load_kernels(path: Path) -> dict[str, Kernel]:
         file: _KernelFile = fill_form(_KernelFile, value, None)
     except ValidationError as error:
         raise explain_validation_error(error, document) from None
-    for contradiction in check_kernel_names(file.kernels):
-        raise _explain_contradiction(contradiction, document)
+    for conflict in check_kernel_names(file.kernels):
+        raise _explain_conflict(conflict, document)
     return file.kernels
 
 
@@ -221,9 +218,9 @@ def _check_scenario(
         raise explain_validation_error(error, document) from None
     data = document.value["data"]
     scenario = fit_data_to_model(scenario, data if isinstance(data, dict) else {})
-    contradiction = next(find_contradictions(scenario, document.value), None)
-    if contradiction is not None:
-        raise _explain_contradiction(contradiction, document)
+    conflict = next(find_conflicts(scenario, document.value), None)
+    if conflict is not None:
+        raise _explain_conflict(conflict, document)
     if scenario.source is not None and not skip_source_task:
         for key_path, problem, fix in find_source_conflicts(load_source_task(scenario), scenario):
             raise make_scenario_error(
@@ -244,18 +241,18 @@ def _check_no_variables(document: Document) -> None:
             )
 
 
-def _explain_contradiction(contradiction: Contradiction, document: Document) -> P2pftlError:
+def _explain_conflict(conflict: Conflict, document: Document) -> P2pftlError:
     error = make_scenario_error(
-        contradiction.code,
-        contradiction.path,
-        contradiction.problem,
-        contradiction.fix,
+        conflict.code,
+        tuple(conflict.path.split(".")) if isinstance(conflict.path, str) else conflict.path,
+        conflict.problem,
+        conflict.fix,
         document,
-        key=contradiction.key,
-        show_value=contradiction.code in (codes.UNKNOWN_POLICY, codes.INVALID_WEIGHTS),
+        key=conflict.key,
+        show_value=conflict.code in (codes.UNKNOWN_POLICY, codes.INVALID_WEIGHTS),
     )
-    kind = TopologyError if contradiction.code.startswith("E2") else ScenarioError
-    where = contradiction.where or error.where
+    kind = TopologyError if conflict.code.startswith("E2") else ScenarioError
+    where = conflict.where or error.where
     return kind(error.code, error.problem, where=where, fix=error.fix)
 
 

@@ -38,9 +38,8 @@ from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.twin import Twin
 from p2pftl.protocol.twin_parts import Behaviour, Exchange
 from p2pftl.scanner.simulator.faults import affects_images
-from p2pftl.scenario.checks.devices import convert_device_faults
+from p2pftl.scanner.simulator.section import DeviceSection, convert_device_faults
 from p2pftl.scenario.privacy import TwinPrivacy
-from p2pftl.scenario.schema import DeviceSection
 from p2pftl.synthetic.study_stream import Arrivals
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy, TwinSetup
 from p2pftl.world.topology import CLOUD

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl import codes
+from p2pftl.attacks.script import describe_attacks
 from p2pftl.data.cohort import measure_target_scale
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.batching import samples_seen
@@ -29,12 +30,11 @@ from p2pftl.protocol.secure_aggregation.pairwise import MEMBER_FORMAT, NONCE_BYT
 from p2pftl.protocol.security.keys import KeyStore
 from p2pftl.protocol.transport.messages import SECURE_KINDS, MessageHeader, pack_message_header
 from p2pftl.registry import get_policy_name
-from p2pftl.scenario.checks.attacks import describe_attacks
-from p2pftl.scenario.checks.devices import describe_devices, list_invisible_faults
+from p2pftl.scanner.simulator.section import describe_devices, list_invisible_faults
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
 from p2pftl.scenario.pretraining import describe_pretraining
-from p2pftl.scenario.privacy import TwinPrivacy, compute_max_epsilon, describe_privacy, plan_privacy
+from p2pftl.scenario.privacy import TwinPrivacy, describe_privacy, plan_privacy
 from p2pftl.scenario.rank_audit import describe_secure_aggregation
 from p2pftl.scenario.robustness import describe_robustness
 from p2pftl.scenario.schema import Scenario
@@ -167,16 +167,14 @@ class Plan(Federation):
                 if (policy := getattr(scenario, interface)) is not None
             },
             "data": self._describe_data(),
-            "exchange": not (isinstance(scenario.partners, NoPartners) and scenario.cloud is None),
+            "exchange": scenario.exchanges,
             **({"source": dict(self.source_facts)} if self.source_facts else {}),
             **describe_attacks(scenario),
             **describe_robustness(scenario, self.topology),
             **describe_secure_aggregation(self.settings, self.topology, self.shards),
             **self._describe_recovery_threshold(),
             **describe_privacy(self.privacy, self.catalogue.group),
-            **compute_max_epsilon(
-                scenario, strip_extra_layout(self.layout), self.shards, self.world
-            ),
+            **self._describe_knowledge(),
         }
 
     def predict_cost(self) -> dict[str, Any]:
@@ -254,6 +252,13 @@ class Plan(Federation):
         return training * self.settings.evaluate
 
     # ------------------------------------------------------------------ parts of the facts
+
+    def _describe_knowledge(self) -> dict[str, Any]:
+        if not has_extra_parameters(policy := self.scenario.knowledge):
+            return {}
+        return policy.describe(
+            self.scenario, strip_extra_layout(self.layout), self.shards, self.world
+        )
 
     def _describe_recovery_threshold(self) -> dict[str, Any]:
         limit, device = self.scenario.evaluate.recovery_threshold, self.scenario.device

@@ -4,22 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.cache_folder import get_cache_folder
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.sources.domains import Domains
 from p2pftl.data.sources.medmnist import MedMnist
+from p2pftl.errors import suggest_name
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec, find_feature_folder
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.transfer import PartialTransfer
 from p2pftl.params import ParameterLayout
+from p2pftl.requirements import Conflict
 from p2pftl.scenario.schema import Scenario
-from p2pftl.tasks.interfaces import Conflict
 
 EXAMPLE_MODEL = "timm/resnet18.a1_in1k"
 MAX_DATA_SIZE = 1024  # pixels; the limit of the data sources
+_TORCHVISION_WEIGHTS = (
+    "DEFAULT",
+    "IMAGENET1K_V1",
+    "IMAGENET1K_V2",
+    "IMAGENET1K_SWAG_E2E_V1",
+    "IMAGENET1K_SWAG_LINEAR_V1",
+)
 
 
 def fit_data_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
@@ -45,10 +55,46 @@ def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
         return
     if not _reads_hounsfield_units(scenario):
         problem = "windows need CT numbers, and these data are grey values"
-        yield ("model", "windows"), problem, "leave them out, or use DICOM or NIfTI"
+        yield Conflict("model.windows", problem, "leave them out, or use DICOM or NIfTI")
     elif tuple(vars(scenario.data.source)["window"]) != model.covering_window:
         problem = "model.windows decides which CT numbers the network sees"
-        yield ("data", "window"), problem, "leave data.window out"
+        yield Conflict("data.window", problem, "leave data.window out")
+
+
+def find_weights_conflicts(scenario: Scenario) -> Iterator[Conflict]:
+    """Yield why the initial weights are no .safetensors file or name of torchvision that fits."""
+    model, weights = scenario.model, scenario.weights
+    refuse = partial(Conflict, scenario.weights_key, code=codes.INVALID_WEIGHTS)
+    if model.weights in _TORCHVISION_WEIGHTS:
+        name = model.backbone.removeprefix("torchvision.models:")
+        if model.backbone == "compact":
+            problem = "there are no torchvision weights for the compact backbone"
+            fix = "use null, a .safetensors file or another backbone"
+            yield Conflict("model.weights", problem, fix, codes.INVALID_WEIGHTS)
+        elif not name.isidentifier():
+            problem = "torchvision has weights for its own networks only"
+            fix = "use null or a .safetensors file"
+            yield Conflict("model.weights", problem, fix, codes.INVALID_WEIGHTS)
+    if model.head and model.weights is None:
+        problem = "the head is taken from model.weights, which is not set"
+        yield Conflict("model.head", problem, "set model.weights, or leave `head` out")
+    if weights is None or weights in _TORCHVISION_WEIGHTS:
+        return
+    if weights.endswith((".pt", ".pth", ".bin", ".pkl", ".ckpt")):
+        yield refuse("pickled weights are never loaded", "save them as .safetensors")
+    elif not weights.endswith(".safetensors"):
+        problem = "must be null, a .safetensors file or a torchvision name"
+        yield refuse(problem, suggest_name(weights, _TORCHVISION_WEIGHTS))
+    elif not Path(weights).is_file():
+        yield refuse("no such file", _suggest_weights_file(Path(weights)))
+
+
+def _suggest_weights_file(file: Path) -> str:
+    try:
+        names = [item.name for item in file.parent.iterdir() if item.suffix == ".safetensors"]
+    except OSError:
+        return "the folder does not exist either"
+    return suggest_name(file.name, names) if names else "the folder contains no .safetensors file"
 
 
 def pin_scenario(scenario: Scenario) -> Scenario:

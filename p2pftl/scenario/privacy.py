@@ -1,4 +1,4 @@
-"""Calibrate the DP-SGD noise and privacy budget of twins and proxy models before a run."""
+"""Calibrate the DP-SGD noise and privacy budget of twins before a run."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ from typing import Any
 from p2pftl import codes
 from p2pftl.data.cohort import Shard
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.privacy.accounting import MAX_NOISE, compute_epsilon, find_noise, round_up
+from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise, round_up
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy, count_steps, group_rows
 from p2pftl.params import ParameterLayout
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.knowledge.proxy import Proxy
 from p2pftl.world.world import World
 
 
@@ -116,38 +115,3 @@ def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> dict[str
         for name, twin in planned.items()
     }
     return {"dp_sgd": {"budget": settings.pop("epsilon"), **settings, "twins": twins}}
-
-
-def compute_max_epsilon(
-    scenario: Scenario, layout: ParameterLayout, shards: Mapping[str, Shard], world: World
-) -> dict[str, Any]:
-    """Return the largest epsilon that a twin's proxy spends in its training steps, and the twin.
-
-    A proxy also learns from the predictions of the private model, which is trained without noise.
-    The epsilon does not cover that, so it is the whole loss only with `share: 0` ("complete").
-
-    delta is n^-1.1 for a twin with n training images. Rounds that are repeated after a crash in the
-    scenario count twice; other crashes are not included.
-
-    Args:
-        layout: parameter layout of the private model
-        shards: studies of each twin
-
-    Returns:
-        An entry for the facts of the plan; empty if the proxies are trained without noise.
-    """
-    knowledge, training = scenario.knowledge, scenario.training
-    if not isinstance(knowledge, Proxy) or not knowledge.noise:
-        return {}
-    plan = scenario.transfer.plan(0, layout)
-    epsilons = {}
-    for name, shard in shards.items():
-        images = len(shard.train)
-        steps = count_steps(images, training, plan)
-        rounds = scenario.rounds + scenario.checkpoint.every * len(world.crashes(name))
-        epsilons[name] = compute_epsilon(
-            min(1.0, training.batch / images), knowledge.noise, rounds * steps, images**-1.1
-        )
-    twin = max(epsilons, key=epsilons.__getitem__)
-    complete = knowledge.share == 0
-    return {"privacy": {"epsilon": round(epsilons[twin], 3), "twin": twin, "complete": complete}}

@@ -6,12 +6,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
+from p2pftl import codes
 from p2pftl.data.cohort import Shard
 from p2pftl.protocol.checkpoint import EMPTY_VECTOR
 from p2pftl.protocol.interfaces import EdgeEnd, SharedModel, WeightedUpdate
 from p2pftl.protocol.messaging import find_round_partners
-from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.protocol.secure_aggregation.pairwise import MAX_MEMBERS, SecureAggregation
 from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.requirements import Conflict
+from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.codecs import Dense
 from p2pftl.strategies.mixing import Metropolis
@@ -21,6 +24,8 @@ from p2pftl.world.topology import Topology
 
 Senders = Mapping[str, tuple[str, ...]]
 
+CHECKED_ROUNDS = 16  # of a graph or partners that change
+MAX_NAMED_TWINS = 8
 MAX_AUDITED_ROUNDS = 64
 MAX_AUDITED_MESSAGES = 20_000
 """Number of messages after which no further round of a changing graph is audited."""
@@ -34,7 +39,7 @@ def iterate_senders(
     If all rounds are alike, the senders are one object. Otherwise it ends after
     MAX_AUDITED_MESSAGES.
     """
-    is_static = topology.static and isinstance(settings.partners, AllNeighbours)
+    is_static = topology.static and getattr(settings.partners, "chooses_all", False)
     messages = 0
     for round in range(min(settings.rounds - settings.fine_tune, MAX_AUDITED_ROUNDS)):
         if round == 0 or not is_static:
@@ -119,3 +124,34 @@ def _weight_senders(
         ):
             result[name] = weights
     return result
+
+
+def find_small_neighbourhoods(scenario: Scenario, topology: Topology) -> Iterator[Conflict]:
+    """Yield a conflict if some twins have too few or too many senders for a secure sum."""
+    secure_aggregation = scenario.secure_aggregation
+    if secure_aggregation is None or scenario.pooled or not scenario.gossips:
+        return
+    rounds = min(scenario.rounds, CHECKED_ROUNDS)
+    settings = ProtocolSettings(
+        "", scenario.seed, rounds, topology.names, scenario.aggregator, scenario.codec,
+        scenario.mixing, scenario.pace, scenario.partners,
+    )  # fmt: skip
+    most = dict.fromkeys(topology.names, 0)
+    for senders, _ in iterate_senders(settings, topology):
+        most = {name: max(count, len(senders[name])) for name, count in most.items()}
+    if few := {name: count for name, count in most.items() if count < secure_aggregation.k}:
+        fix = "give them more neighbours or partners, as topology: exponential does"
+        if min(few.values()) >= 2:
+            fix += f", or set secure_aggregation.k: {min(few.values())}"
+        problem = f"a sum needs {secure_aggregation.k} neighbours, but {_list_twins(few)}"
+        yield Conflict("secure_aggregation", problem, fix, codes.INVALID_SECURE_GROUP)
+    if many := {name: count for name, count in most.items() if count > MAX_MEMBERS}:
+        problem = f"a sum can have {MAX_MEMBERS} neighbours, but {_list_twins(many)}"
+        fix = "use fewer, such as partners: {use: random, k: 4}"
+        yield Conflict("secure_aggregation", problem, fix, codes.INVALID_SECURE_GROUP)
+
+
+def _list_twins(counts: dict[str, int]) -> str:
+    named = [f"{name} has {count}" for name, count in list(counts.items())[:MAX_NAMED_TWINS]]
+    rest = len(counts) - len(named)
+    return ", ".join(named) + (f", and {rest} more twins likewise" if rest else "")

@@ -12,7 +12,6 @@ from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.attacks.protocol import FalseRound, Silence
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.registry import get_policy_name
-from p2pftl.scenario.checks.attacks import Mistake
 from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.pace import Synchronous
 from p2pftl.strategies.partners import NoPartners
@@ -22,6 +21,8 @@ from p2pftl.tasks.interfaces import join_names
 from p2pftl.terminal_text import format_count
 from p2pftl.world.topology import CLOUD, Topology
 
+Mistake = tuple[str, tuple[str | int, ...], str, str]
+"""Code of the error, path of the key, what is wrong, and how to fix it."""
 CHECKED_ROUNDS = 16
 Senders = Mapping[str, Set[str]]
 """The twins whose updates each twin receives in one round."""

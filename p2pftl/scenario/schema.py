@@ -34,12 +34,10 @@ from p2pftl.protocol.interfaces import (
     Partners,
 )
 from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.protocol.security.section import SecuritySection
 from p2pftl.registry import get_policy_name
-from p2pftl.scanner.qa import protocol as phantoms
-from p2pftl.scanner.qa.verdicts import QaPolicy
-from p2pftl.scanner.simulator.config import Ageing, PatientWorkload, SimulationConfig
-from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
-from p2pftl.scanner.state.tube import TubeConstants
+from p2pftl.scanner.simulator.section import DeviceSection
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.scenario.methods import METHODS, POLICY_KEYS
 from p2pftl.scenario.model_section import ModelSection
 from p2pftl.scenario.parsing.dataclass_forms import (
@@ -49,7 +47,6 @@ from p2pftl.scenario.parsing.dataclass_forms import (
     build_form,
     make_validation_error,
 )
-from p2pftl.scenario.security import SecuritySection
 from p2pftl.scenario.source_task import SourceTask
 from p2pftl.synthetic.study_stream import Arrivals
 from p2pftl.tasks.interfaces import TaskPolicy
@@ -213,75 +210,6 @@ class LiveSection:
 
     start_with: Annotated[int, Ge(1)] | None = None
     round_seconds: Annotated[float, Ge(0), Le(1e9)] = 0.0
-
-
-@dataclass(frozen=True)
-class DeviceSection:
-    """A simulated scanner for every twin.
-
-    Attributes:
-        day_s: length of a day of the device, virtual seconds
-        history: number of device days simulated before the run starts
-        measure: how the daily phantom is measured, "sampled" (values drawn from their distribution)
-            or "image" (an image is simulated and analysed)
-        quarantine: leave out studies acquired in quarantine, and send no updates meanwhile
-        adapt: number of rounds after a protocol change in which only the normalisation layers and
-            the head are trained, 0 for none
-        recovery_tolerance: after a protocol change a twin's updates have full weight again when the
-            quality of its model is at most this much below that before the change
-        alarm_drop: raise the maintenance flag, which asks for a phantom, when the quality of the
-            model is this much below its best in two evaluations in a row; 0 for never
-        relearn: take a protocol change from the headers, at once, instead of from two phantoms, and
-            learn only from studies of the present protocol
-        protocol: settings for the scan of the phantom, null for the clinical settings of each
-            scanner
-        qa: limits and control charts of the quality assurance
-        workload: number and kind of patients per day
-        ageing: gradual changes of the scanner
-        wear: constants for the wear of the X-ray tube
-    """
-
-    day_s: Annotated[float, Interval(ge=1e-3, le=1e9)] = 86_400.0
-    history: Annotated[int, Interval(ge=0, le=10_000)] = 25
-    measure: Literal["sampled", "image"] = "sampled"
-    quarantine: bool = True
-    adapt: Annotated[int, Ge(0)] = 1
-    recovery_tolerance: Annotated[float, Interval(ge=0, le=1)] = 0.02
-    alarm_drop: Annotated[float, Interval(ge=0, le=1)] = 0.15
-    relearn: bool = False
-    protocol: Annotated[phantoms.PhantomProtocol, Section()] | None = None
-    qa: QaPolicy = field(default_factory=QaPolicy)
-    workload: PatientWorkload = field(default_factory=PatientWorkload)
-    ageing: Ageing = field(default_factory=Ageing)
-    wear: TubeConstants = field(default_factory=TubeConstants)
-
-    def __post_init__(self) -> None:
-        """Check the protocol of the phantom.
-
-        Raises:
-            ScenarioError: E118 if the phantom cannot be scanned with it
-        """
-        self.build_simulation_config(Scanner())
-
-    def build_simulation_config(self, scanner: Scanner) -> SimulationConfig:
-        """Return the settings for the simulation of a device with these clinical settings."""
-        return SimulationConfig(
-            day_s=self.day_s,
-            measure=self.measure,
-            protocol=self.protocol or phantoms.PhantomProtocol.from_scanner(scanner),
-            policy=self.qa,
-            workload=self.workload,
-            ageing=self.ageing,
-            wear=self.wear,
-            history=self.history,
-        )
-
-    @property
-    def coupling(self) -> DeviceLearningConfig:
-        """Influence of the device on the learning of its twin."""
-        return DeviceLearningConfig(
-            self.quarantine, self.adapt, self.recovery_tolerance, self.alarm_drop, self.relearn
-        )
 
 
 @dataclass(frozen=True)
@@ -462,6 +390,21 @@ class Scenario:
     def build_scanner(self, twin: str) -> Scanner:
         """Return the scanner of a twin, which knows the added kernels."""
         return replace(self.twins.get(twin, Scanner()), kernels=self.kernels)
+
+    @property
+    def gossips(self) -> bool:
+        """Whether twins send to their neighbours."""
+        return not getattr(self.partners, "chooses_none", False)
+
+    @property
+    def exchanges(self) -> bool:
+        """Whether twins send anything, to neighbours or to a cloud."""
+        return self.gossips or self.cloud is not None
+
+    @property
+    def day_s(self) -> float:
+        """Length of a device day, virtual s."""
+        return self.device.day_s if self.device else SECONDS_PER_DAY
 
     @property
     def trainable(self) -> Trainable:

@@ -26,6 +26,7 @@ class Dense:
     """Send every element as little-endian float32: exact, 4 bytes each."""
 
     partial: ClassVar[bool] = False
+    exact: ClassVar[bool] = True
 
     def encode(self, vector: Vector, last_sent: Vector | None = None) -> Bytes:
         return _encode_floats(vector, "<f4")

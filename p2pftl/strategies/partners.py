@@ -23,6 +23,7 @@ class AllNeighbours:
     """Send to every neighbour in every round."""
 
     directed: ClassVar[bool] = False
+    chooses_all: ClassVar[bool] = True
 
     def choose(
         self, me: str, neighbours: Sequence[str], everyone: Sequence[str], round: int, seed: int
@@ -35,6 +36,7 @@ class NoPartners:
     """Send to no neighbour: the local-only baseline, the lower bound of every comparison."""
 
     directed: ClassVar[bool] = False
+    chooses_none: ClassVar[bool] = True
 
     def choose(
         self, me: str, neighbours: Sequence[str], everyone: Sequence[str], round: int, seed: int

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
@@ -31,6 +31,7 @@ from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.split import majority_label
 from p2pftl.errors import DataError, ScenarioError, suggest_name
+from p2pftl.requirements import Conflict
 from p2pftl.rng import make_generator
 from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
@@ -60,6 +61,11 @@ class Arrivals:
     start: Annotated[float, Interval(gt=0, le=1)] = 0.5
     keep: Annotated[int, Ge(1)] = 1
     rescan_test: bool = False
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if self.rescan_test and type(scenario.data.source).load_anatomy is DataSource.load_anatomy:
+            fix = "use synthetic_ct or synthetic_emphysema"
+            yield Conflict("arrivals.rescan_test", "existing images cannot be scanned anew", fix)
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,8 @@ from p2pftl.learning.interfaces import Batch as Batch
 from p2pftl.learning.transfer import Trainable, Transfer
 from p2pftl.metrics import ImageMetric, MetricSet
 from p2pftl.params import ParameterLayout
+from p2pftl.requirements import Conflict
+from p2pftl.terminal_text import join_names as join_names
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -29,8 +31,6 @@ if TYPE_CHECKING:
     from p2pftl.learning.networks.flat_module import FlatModule
 
 RowIndices = npt.NDArray[np.int64]
-Conflict = tuple[tuple[str | int, ...], str, str]
-"""Path of a key of the scenario, what is wrong with it, and how to fix it."""
 DataKind = Literal[
     "labels", "targets", "domains", "boxes", "masks", "volume_labels", "volume_targets"
 ]
@@ -285,14 +285,6 @@ class TaskPolicy(Protocol):
     def build_task(self, setup: TwinSetup) -> Task:
         """Return what one twin learns. Runs in the process of the twin."""
         ...
-
-
-def join_names(names: Iterable[object]) -> str:
-    """Join names: "a", "a and b", "a, b and c"; more than five end in "and 12 more"."""
-    shown = [str(name) for name in names]
-    if len(shown) > 5:
-        shown = [*shown[:4], f"{len(shown) - 4} more"]
-    return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)
 
 
 class NetworkPolicy(Protocol):

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from p2pftl.tasks.interfaces import Conflict, DataKind, DataShape
+from p2pftl.requirements import Conflict
+from p2pftl.tasks.interfaces import DataKind, DataShape
 from p2pftl.tasks.network_task import NetworkTask
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ class TargetTask(NetworkTask):
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         if scenario.model.backbone == "squeezenet1_1":
             problem = "it ends in a ReLU, and this task needs outputs below 0 too"
-            yield ("model",), problem, "use squeezenet1_1_linear"
+            yield Conflict("model", problem, "use squeezenet1_1_linear")
 
     def describe_network(self) -> str:
         return ""

@@ -32,10 +32,12 @@ from p2pftl.data.kernel_table import Kernel
 from p2pftl.events import EVENT_TYPES, Event
 from p2pftl.learning.config import CustomModelSpec, PretrainedSpec
 from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.protocol.security.section import SecuritySection
 from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
 from p2pftl.scanner.simulator.config import Ageing, PatientWorkload
+from p2pftl.scanner.simulator.section import DeviceSection
 from p2pftl.scanner.state.tube import TubeConstants
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import METHODS
@@ -44,7 +46,6 @@ from p2pftl.scenario.schema import (
     CloudSection,
     Compute,
     DataSection,
-    DeviceSection,
     EvaluateSection,
     FeatureCache,
     Link,
@@ -56,7 +57,6 @@ from p2pftl.scenario.schema import (
     StopSection,
     TuningSection,
 )
-from p2pftl.scenario.security import SecuritySection
 from p2pftl.scenario.source_task import SourceTask
 from p2pftl.synthetic.study_stream import Arrivals
 from p2pftl.tasks.detection.config import DetectorSpec

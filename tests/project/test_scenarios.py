@@ -10,7 +10,7 @@ import pytest
 from benchmarks.guard import list_hub_models
 from p2pftl.errors import DataError, ScenarioError
 from p2pftl.scanner.simulator.device import SimulatedScanner
-from p2pftl.scenario.checks.devices import convert_device_faults
+from p2pftl.scanner.simulator.section import convert_device_faults
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.hub import require_hub_model

@@ -15,8 +15,8 @@ from p2pftl.cli.main import app
 from p2pftl.errors import UsageError
 from p2pftl.protocol.security.encryption import MessageCipher
 from p2pftl.protocol.security.key_files import open_key_folder, read_private_keys
+from p2pftl.protocol.security.section import SecuritySection
 from p2pftl.runner.run_keys import KEYS_FILE, create_run_keys, load_run_keys
-from p2pftl.scenario.security import SecuritySection
 from tests.runs import here, write_scenario
 
 NAMES = ("ct-01", "ct-02")

@@ -29,13 +29,13 @@ from p2pftl.data.sources.images import Images
 from p2pftl.errors import DataError, ScenarioError
 from p2pftl.learning.config import ModelSpec, PretrainedSpec
 from p2pftl.learning.transfer import Full, Head, Transfer
-from p2pftl.scenario.checks.devices import convert_device_faults
+from p2pftl.scanner.simulator.section import DeviceSection, convert_device_faults
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.participant_factory import describe_twin
 from p2pftl.scenario.plan import Plan, add_network, compile_plan
 from p2pftl.scenario.process_packing import order_by_neighbours, pack_participants
-from p2pftl.scenario.schema import DeviceSection, Scenario
+from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.topology_file import read_topology
 from p2pftl.synthetic.sources.thorax import SyntheticCT
 from p2pftl.world.device_incidents import HuDrift

@@ -14,7 +14,7 @@ from p2pftl.cli.main import app
 from p2pftl.errors import ScenarioError
 from p2pftl.events import MessageSent, RunPlanned, SecureSumAborted, SecureSumCompleted
 from p2pftl.runner.exchange_check import ExchangeCheck
-from p2pftl.scenario.checks.secure_aggregation import find_secure_aggregation_conflicts
+from p2pftl.scenario.checks import find_conflicts
 from p2pftl.scenario.load import load_scenario
 from p2pftl.strategies.aggregators import WeightedMean
 from tests.runs import ROOT, finished, here, write_scenario
@@ -67,10 +67,8 @@ def test_an_aggregator_does_not_inherit_being_linear(tmp_path: Path) -> None:
     scenario = load_scenario(
         write_scenario(tmp_path, SECURE, knowledge="prototypes", transfer="full")
     )
-    assert [
-        path
-        for path, *_ in find_secure_aggregation_conflicts(replace(scenario, aggregator=Clipped()))
-    ] == [("aggregator",)]
+    conflicts = find_conflicts(replace(scenario, aggregator=Clipped()), {})
+    assert [conflict.path for conflict in conflicts] == ["aggregator"]
 
 
 def test_the_topology_command_says_who_finds_whose_values() -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from p2pftl.attacks.script import describe_attacks
 from p2pftl.comparison.analysis.run_results import RunResult
 from p2pftl.comparison.analysis.table import ComparisonResults
 from p2pftl.registry import get_policy_name
 from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.scenario.checks.attacks import describe_attacks
 from p2pftl.scenario.schema import Scenario
 
 

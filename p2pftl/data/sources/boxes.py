@@ -166,6 +166,7 @@ class CocoBoxes(_BoxSource):
     exif: Literal["auto", "upright", "stored"] = "auto"
     window: Window | None = None
     broken: Literal["refuse", "skip"] = "refuse"
+    is_grey: ClassVar[bool] = True
 
     def get_declared_classes(self) -> tuple[str, ...]:
         return (NO_BOX_CLASS, *self.classes) if self.classes else ()

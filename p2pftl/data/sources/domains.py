@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
-from typing import Annotated
+from typing import Annotated, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -28,7 +28,8 @@ from p2pftl.data.files import resize_to_square
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.split import Iid, split_into_shards
 from p2pftl.errors import DataError, suggest_name
-from p2pftl.registry import NestedPolicy
+from p2pftl.registry import NestedPolicy, find_policy, get_policy_name
+from p2pftl.requirements import Conflict
 from p2pftl.rng import derive_seed, make_generator
 from p2pftl.terminal_text import rename_patients
 
@@ -232,6 +233,28 @@ class Domains(DataSource):
             pixels.append(convert_to_grey(cohort, self.size))
             labels.append(cohort.labels)
         return Cohort(np.concatenate(pixels), np.concatenate(labels), "grey")
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        """Yield the settings that do not work with one domain for each twin."""
+        if not isinstance(scenario.data.split, Iid):
+            problem = "every twin has its own domain, so there are no patients to distribute"
+            yield Conflict("data.split", problem)
+        if scenario.save_predictions is True:
+            problem = "every twin has its own test images, so predictions cannot be compared"
+            yield Conflict("save_predictions", problem)
+        twin = "the twin of the domain in data.left_out"
+        if self.left_out is not None:
+            if scenario.aggregator != find_policy("aggregator", "weighted_mean")():
+                problem = f"{twin} sends no model, which this aggregator needs"
+                yield Conflict("aggregator", problem, "use weighted_mean with its default settings")
+            if scenario.cloud and get_policy_name(scenario.cloud.coordinator) != "universal":
+                problem = f"{twin} uploads no model, and would get no answer"
+                yield Conflict("cloud", problem, "use cloud: universal")
+            if scenario.gate is not None:
+                yield Conflict("gate", f"{twin} must not use its own images to choose updates")
+        if scenario.data.left_out_sites:
+            path = ("data", "left_out_sites", 0)
+            yield Conflict(path, "every domain has a twin", "use data.left_out")
 
 
 def convert_to_grey(cohort: Cohort, size: int) -> npt.NDArray[np.uint8]:

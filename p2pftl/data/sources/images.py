@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -120,6 +120,7 @@ class Images(SiteSource):
     stretch: bool = True
     broken: Literal["refuse", "skip"] = "refuse"
     dataset_range: tuple[tuple[float, float], ...] | None = None
+    is_grey: ClassVar[bool] = True
 
     def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
         """List the images and check each.

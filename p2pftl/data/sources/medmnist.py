@@ -48,6 +48,7 @@ class MedMnist(DataSource):
     resolution: Literal[28, 64, 128, 224] | None = None
     folder: str | None = None
     targets: tuple[str, ...] = field(default=(), metadata={"key": False})
+    is_grey: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check name and resolution, without looking at any file.

@@ -56,6 +56,7 @@ class Npz(SiteSource):
     classes: tuple[str, ...] | None = None
     targets: tuple[str, ...] = ()
     slices: Annotated[int, Interval(ge=8, le=1024)] | None = None
+    is_grey: ClassVar[bool] = True
 
     @property
     def volume_slices(self) -> int:

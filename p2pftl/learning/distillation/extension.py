@@ -139,6 +139,12 @@ class ParameterExtension(ABC):
         kinds, groups = (kind,) * len(names), (model.depth - 1,) * len(names)
         return ParameterLayout(names, tuple(shapes.values()), kinds, groups, model.channels_last)
 
+    def describe(
+        self, scenario: Any, layout: ParameterLayout, shards: Mapping[str, Any], world: Any
+    ) -> dict[str, Any]:
+        """Return further facts for the plan, given the model's layout and each twin's samples."""
+        return {}
+
 
 def has_extra_parameters(knowledge: Any) -> TypeGuard[ParameterExtension]:
     """Return whether a knowledge policy has parameters of its own; `knowledge` may be None."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from annotated_types import Gt, Interval, Le, Lt
 
@@ -15,6 +15,8 @@ from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.privacy.accounting import MAX_NOISE, MIN_NOISE, compute_epsilon
 from p2pftl.learning.transfer import TrainingPlan
+from p2pftl.requirements import Conflict
+from p2pftl.terminal_text import join_names
 
 PrivacyUnit = Literal["patient", "image"]
 UnitRows = tuple[tuple[int, ...], ...]
@@ -56,6 +58,35 @@ class Privacy:
                 codes.INVALID_PRIVACY_BUDGET, problem, fix="for example privacy: {epsilon: 8}"
             )
 
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        """Yield the settings that would leak patient data past the noise."""
+        if scenario.knowledge is not None:
+            leak = "it computes statistics, weights or a second model from the patients"
+            yield report_leak("knowledge", f"{leak} without noise", "use knowledge: null")
+        if scenario.training.loss == "balanced":
+            leak = "it weighs every patient by the classes of all others"
+            fix = "use cross_entropy, or a loss of your own with fixed weights"
+            yield report_leak("training.loss", leak, fix)
+        one, other = map(scenario.task.describe_outputs, ((0.0, 1.0), (1.0, 2.0)))
+        if measured := [key for key in one if one[key] != other[key]]:
+            leak = f"it takes {join_names(measured)} from the values of the patients"
+            keys = join_names(f"task.{key}" for key in measured)
+            yield report_leak("task", leak, f"give {keys} from what is publicly known")
+        if scenario.gate is not None and scenario.gate.can_reject:
+            leak = "validation patients decide what is merged"
+            yield report_leak("gate", leak, "use gate: watch, or null")
+        for key, leak in (
+            ("stop", "validation patients decide when the run ends"),
+            ("device", "scores on validation patients decide what a twin with a device sends"),
+            ("arrivals", "the number of patients changes during the run"),
+        ):
+            if getattr(scenario, key) is not None:
+                yield report_leak(key, leak, f"use {key}: null")
+        if scenario.source is not None and scenario.source.overlap:
+            leak = "the source task may train on the same patients"
+            fix = "give it other patients, and leave `overlap` out"
+            yield report_leak("source.overlap", leak, fix)
+
 
 @dataclass(frozen=True)
 class GaussianMechanism:
@@ -92,3 +123,8 @@ def group_rows(samples: Sequence[Sample], unit: PrivacyUnit) -> UnitRows:
 def count_steps(images: int, recipe: Recipe, plan: TrainingPlan) -> int:
     """Return the optimizer steps of one round on `images` images, the same as without privacy."""
     return sum(1 for phase in plan.phases for _ in iterate_batches(images, recipe, phase))
+
+
+def report_leak(key: str, leak: str, fix: str) -> Conflict:
+    """Return the conflict of a key that reveals patient data although `privacy` is set."""
+    return Conflict(key, f"{leak}, and privacy does not cover that", fix, codes.PRIVACY_LEAK)

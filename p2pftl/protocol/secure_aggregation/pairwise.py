@@ -11,9 +11,9 @@ from __future__ import annotations
 import hashlib
 import math
 import struct
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import astuple, dataclass
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgpack
 import numpy as np
@@ -24,8 +24,11 @@ from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 
 from p2pftl import codes
 from p2pftl.errors import MessageError
+from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.params import Ranges, Vector
 from p2pftl.protocol.security.keys import ParticipantKeys
+from p2pftl.registry import get_policy_name
+from p2pftl.requirements import Conflict
 
 Words = npt.NDArray[np.uint64]
 
@@ -58,6 +61,34 @@ class SecureAggregation:
             return "too few neighbours"
         ordered = sorted(weights, reverse=True)
         return "unequal weights" if ordered[0] > self.weight_ratio * ordered[self.k - 1] else ""
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        """Yield the settings that need or give away single models."""
+
+        def refuse(key: str, instead: str, problem: str) -> Conflict:
+            return Conflict(key, problem, f"use {key}: {instead}, or leave secure_aggregation out")
+
+        if scenario.cloud is not None and not scenario.pooled:
+            yield refuse("cloud", "null", "the cloud would get every single model")
+        if scenario.pooled or not scenario.gossips:
+            return
+        hidden = "each neighbour's model, but only their sum is revealed"
+        if not vars(type(scenario.aggregator)).get("linear"):
+            name = get_policy_name(scenario.aggregator)
+            yield refuse("aggregator", "weighted_mean", f"{name} needs {hidden}")
+        if scenario.gate is not None:
+            yield refuse("gate", "null", f"a gate scores {hidden}")
+        if scenario.knowledge is not None and not has_extra_parameters(scenario.knowledge):
+            problem = f"distillation learns from {hidden}"
+            yield refuse("knowledge", "null, proxy or prototypes", problem)
+        if not getattr(scenario.codec, "exact", False):
+            problem = "secure aggregation needs every value in 64 bits"
+            yield refuse("codec", "dense", f"{problem}, so this codec would have no effect")
+        if not scenario.pace.lockstep:
+            problem = "a secure sum needs neighbours that answer in one round"
+            yield refuse("pace", "synchronous", f"{problem}, but this pace never waits")
+        if scenario.attacks:
+            yield refuse("attacks", "[]", "scripted attackers do not use secure aggregation")
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,6 @@ from p2pftl.params import (
 )
 from p2pftl.requirements import Requires
 from p2pftl.rng import derive_seed
-from p2pftl.strategies.partners import NoPartners
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
 from p2pftl.tasks.interfaces import TwinSetup
 
@@ -74,7 +73,7 @@ class Experts(ParameterExtension):
                 lambda aggregator: not getattr(aggregator, "merges", True),
                 "experts keeps the heads of neighbours apart, but this aggregator merges them",
                 "use aggregator: keep_own",
-                unless=lambda scenario: isinstance(scenario.partners, NoPartners),
+                unless=lambda scenario: not scenario.gossips,
             ),
             Requires(
                 "cloud",

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import numpy as np
 from annotated_types import Gt, Interval
@@ -25,6 +25,8 @@ from p2pftl.learning.interfaces import (
     Teacher,
     TrainingDiverged,
 )
+from p2pftl.learning.privacy.accounting import compute_epsilon
+from p2pftl.learning.privacy.settings import count_steps
 from p2pftl.learning.transfer import (
     Adapters,
     FixBN,
@@ -181,6 +183,32 @@ class Proxy(ParameterExtension):
         return ProxyTask(
             task, self, layout, network, setup.make_once("first proxy", network.to_vector)
         )
+
+    def describe(
+        self, scenario: Any, layout: ParameterLayout, shards: Mapping[str, Any], world: Any
+    ) -> dict[str, Any]:
+        """Return the largest epsilon that a twin's proxy spends in training, and the twin.
+
+        A proxy also learns from the predictions of the private model, which is trained without
+        noise. The epsilon does not cover that, so it is the whole loss only with `share: 0`
+        ("complete"). delta is n^-1.1 for a twin with n training images. Rounds that are repeated
+        after a crash in the scenario count twice; other crashes are not included.
+        """
+        training = scenario.training
+        if not self.noise:
+            return {}
+        plan = scenario.transfer.plan(0, layout)
+        epsilons = {}
+        for name, shard in shards.items():
+            images = len(shard.train)
+            steps = count_steps(images, training, plan)
+            rounds = scenario.rounds + scenario.checkpoint.every * len(world.crashes(name))
+            epsilons[name] = compute_epsilon(
+                min(1.0, training.batch / images), self.noise, rounds * steps, images**-1.1
+            )
+        twin = max(epsilons, key=epsilons.__getitem__)
+        epsilon = round(epsilons[twin], 3)
+        return {"privacy": {"epsilon": epsilon, "twin": twin, "complete": self.share == 0}}
 
 
 @dataclass(frozen=True)

@@ -5,16 +5,19 @@ See Warnat-Herresthal et al. 2021.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge
 
+from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.params import ParameterLayout, Vector, gather_ranges, scatter_ranges
 from p2pftl.protocol.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
+from p2pftl.registry import get_policy_name
+from p2pftl.requirements import Conflict
 from p2pftl.strategies.server.fedavg import average_uploads
 
 _MAX_STEPS, _TOLERANCE = 64, 1e-9
@@ -58,6 +61,12 @@ class SwarmLeader:
                 merged = _compute_geometric_median(rows, merged, samples)
         models = {name: (gather_ranges(merged, upload.ranges),) for name, upload in uploads.items()}
         return CoordinatorReply(models, memory)
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if self.merge != "mean" and has_extra_parameters(scenario.knowledge):
+            name = get_policy_name(scenario.knowledge)
+            problem = f"{name} needs the mean of what twins send, and a median is none"
+            yield Conflict("cloud.merge", problem, "use merge: mean")
 
 
 def _compute_coordinate_median(rows: npt.NDArray[np.float32]) -> Vector:

@@ -14,7 +14,7 @@ from annotated_types import Ge, Interval, Le, MultipleOf
 from p2pftl.learning.transfer import FedPer, FedRep, Full, Head
 from p2pftl.metrics import ImageMetric, MetricSet
 from p2pftl.params import ParameterLayout
-from p2pftl.strategies.partners import NoPartners
+from p2pftl.requirements import Conflict
 from p2pftl.tasks.classification.policy import tabulate_classes
 from p2pftl.tasks.encoder.config import (
     FINE_TUNING_STARTS,
@@ -28,7 +28,6 @@ from p2pftl.tasks.encoder.config import (
 )
 from p2pftl.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
-    Conflict,
     DataKind,
     DataShape,
     ModelScores,
@@ -148,24 +147,17 @@ class UniversalEncoder(EncoderTask):
 
     def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
         transfer = scenario.transfer
-        exchanges = not isinstance(scenario.partners, NoPartners) or scenario.cloud is not None
         head_is_private = (
             isinstance(transfer, FedRep)
             or (isinstance(transfer, FedPer) and transfer.layers == 1)
-            or not exchanges
+            or not scenario.exchanges
         )
         if not (head_is_private and isinstance(transfer, FedPer | FedRep | Head | Full)):
-            yield (
-                ("transfer",),
-                "every twin has its own classes, so the heads must not be shared",
-                "use transfer: fedper",
-            )
+            problem = "every twin has its own classes, so the heads must not be shared"
+            yield Conflict("transfer", problem, "use transfer: fedper")
         if self.tune and getattr(scenario.data.source, "left_out", None) is None:
-            yield (
-                ("task", "tune"),
-                "fine-tuning needs a domain that no twin trains on, and there is none",
-                "name one in data.left_out",
-            )
+            problem = "fine-tuning needs a domain that no twin trains on, and there is none"
+            yield Conflict("task.tune", problem, "name one in data.left_out")
 
     def accepts_metric(self, metric: ImageMetric) -> bool:
         return True
@@ -221,11 +213,8 @@ class MaskedImages(EncoderTask):
 
     def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
         if not isinstance(scenario.transfer, Full):
-            yield (
-                ("transfer",),
-                "encoder and decoder are always trained and shared as a whole",
-                "use full",
-            )
+            problem = "encoder and decoder are always trained and shared as a whole"
+            yield Conflict("transfer", problem, "use full")
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return "to restore masked pixels"

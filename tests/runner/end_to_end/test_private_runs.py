@@ -16,9 +16,9 @@ from p2pftl.errors import P2pftlError
 from p2pftl.events import CloudMerged, PrivacySpent, TrainingFinished
 from p2pftl.learning.privacy import dp_sgd
 from p2pftl.learning.privacy.accounting import compute_epsilon
-from p2pftl.scenario.checks import consistency
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from p2pftl.strategies.server.ifca import IFCA
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.private_data import write_private_scenario
 from tests.runs import ROOT, Ran, here, write_scenario
@@ -150,7 +150,7 @@ def test_a_task_with_local_training_of_its_own_is_refused(
 def test_patients_never_choose_among_the_models_of_a_cloud(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consistency, "find_privacy_leaks", lambda _: ())  # a malicious cloud
+    monkeypatch.setattr(IFCA, "find_conflicts", lambda *_: ())  # a malicious cloud
     splits, score = set(), ClassificationTask.score
     monkeypatch.setattr(ClassificationTask, "score", lambda *a: splits.add(a[2]) or score(*a))
     assert run(tmp_path, cloud="ifca", partners="none", rounds=2).of(CloudMerged)

@@ -1,4 +1,4 @@
-"""Validate scripted Byzantine attacks against the rest of a scenario."""
+"""Check and describe the scripted attacks of a scenario."""
 
 from __future__ import annotations
 
@@ -10,71 +10,45 @@ from p2pftl.attacks.interfaces import list_attackers, list_triggers
 from p2pftl.data.sources.domains import Domains
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.registry import get_policy_name
-from p2pftl.scenario.parsing.yaml_text import KeyPath
-from p2pftl.scenario.schema import Scenario
+from p2pftl.requirements import Conflict
 from p2pftl.tasks.interfaces import join_names
 from p2pftl.world.topology import CLOUD
 
-Mistake = tuple[str, KeyPath, str, str]
-"""Code of the error, path of the key, what is wrong, and how to fix it."""
 
-
-def find_attack_mistakes(scenario: Scenario, twins: Sequence[str]) -> Iterator[Mistake]:
+def find_attack_conflicts(scenario: Any, twins: Sequence[str]) -> Iterator[Conflict]:
     """Yield what is wrong with the attacks of a scenario whose topology has `twins`."""
     has_classes = "data.permuted_labels" not in scenario.task.unsupported and not isinstance(
         scenario.data.source, Domains
     )
     participants = (*twins, CLOUD) if scenario.cloud else twins
     for index, scripted in enumerate(scenario.attacks):
-        path = ("attacks", index)
         for place, name in enumerate(scripted.twins):
+            path = ("attacks", index, "twins", place)
             if name not in twins:
                 problem = f"the topology has no twin {name}"
-                yield (
-                    codes.UNKNOWN_TWIN,
-                    (*path, "twins", place),
-                    problem,
-                    suggest_name(name, twins),
-                )
+                yield Conflict(path, problem, suggest_name(name, twins), codes.UNKNOWN_TWIN)
             elif name in scripted.twins[:place]:
-                yield (
-                    codes.UNKNOWN_TWIN,
-                    (*path, "twins", place),
-                    f"{name} is there twice",
-                    "name it once",
-                )
+                yield Conflict(path, f"{name} is there twice", "name it once", codes.UNKNOWN_TWIN)
         victim = getattr(scripted.attack, "victim", None)
-        if victim is not None and (victim not in participants or victim in scripted.twins):
-            others = [name for name in participants if name not in scripted.twins]
-            problem = "must be another participant of the run"
-            yield codes.UNKNOWN_TWIN, (*path, "victim"), problem, suggest_name(victim, others)
+        others = [name for name in participants if name not in scripted.twins]
+        if victim is not None and victim not in others:
+            problem, fix = "must be another participant of the run", suggest_name(victim, others)
+            yield Conflict(("attacks", index, "victim"), problem, fix, codes.UNKNOWN_TWIN)
         if scripted.attack.needs_classes and not has_classes:
             name = get_policy_name(scripted.attack)
             problem = f"{name} needs images with a class, the same classes for all twins"
-            yield (
-                codes.ATTACK_NEEDS_CLASSES,
-                (*path, "use"),
-                problem,
-                "use an attack on the model, such as sign_flip",
-            )
+            fix = "use an attack on the model, such as sign_flip"
+            yield Conflict(("attacks", index, "use"), problem, fix, codes.ATTACK_NEEDS_CLASSES)
     if scenario.attacks and list_attackers(scenario.attacks) >= set(twins):
-        yield (
-            codes.NO_HONEST_TWIN,
-            ("attacks",),
-            "all twins are attackers",
-            "leave at least one twin honest",
-        )
+        fix = "leave at least one twin honest"
+        yield Conflict("attacks", "all twins are attackers", fix, codes.NO_HONEST_TWIN)
     if len(set(list_triggers(scenario.attacks))) > 1:
         problem = "there are different backdoors, and a run measures the success of one"
-        yield (
-            codes.MULTIPLE_BACKDOORS,
-            ("attacks",),
-            problem,
-            "give them the same settings, or make several runs",
-        )
+        fix = "give them the same settings, or make several runs"
+        yield Conflict("attacks", problem, fix, codes.MULTIPLE_BACKDOORS)
 
 
-def check_backdoor_target(scenario: Scenario, classes: Sequence[str]) -> None:
+def check_backdoor_target(scenario: Any, classes: Sequence[str]) -> None:
     """Check that a backdoor aims at one of the `classes` of the data.
 
     Raises:
@@ -87,7 +61,7 @@ def check_backdoor_target(scenario: Scenario, classes: Sequence[str]) -> None:
             raise ScenarioError(codes.ATTACK_NEEDS_CLASSES, problem, fix=f"allowed: {allowed}")
 
 
-def describe_attacks(scenario: Scenario) -> dict[str, Any]:
+def describe_attacks(scenario: Any) -> dict[str, Any]:
     """Return the facts of a plan about attacks, none if there are no attacks.
 
     `attacks` has the names of each attacker's attacks, `attack_script` a sentence for each attack.

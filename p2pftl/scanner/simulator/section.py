@@ -1,0 +1,265 @@
+"""The section `device` of a scenario, and the checks of the scanners' faults."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Annotated, Any, Literal
+
+from annotated_types import Ge, Interval
+
+from p2pftl import codes
+from p2pftl.data.cohort import Catalogue, DataSource
+from p2pftl.data.scanner import Scanner
+from p2pftl.errors import DataError, P2pftlError, ScenarioError, suggest_name
+from p2pftl.registry import get_policy_name
+from p2pftl.requirements import Conflict
+from p2pftl.scanner.qa import protocol as phantoms
+from p2pftl.scanner.qa.verdicts import QaPolicy
+from p2pftl.scanner.simulator.config import Ageing, PatientWorkload, SimulationConfig
+from p2pftl.scanner.simulator.faults import (
+    ScheduledFault,
+    affects_images,
+    find_rescan_reason,
+    validate_faults,
+)
+from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
+from p2pftl.scanner.state.tube import TubeConstants
+from p2pftl.world.device_incidents import CaseMixShift, convert_to_seconds
+from p2pftl.world.incidents import DeviceFault, Incident
+from p2pftl.world.world import World
+
+DAY_DIGITS = 9  # so that days converted to seconds and back are the same days
+
+
+@dataclass(frozen=True)
+class DeviceSection:
+    """A simulated scanner for every twin.
+
+    Attributes:
+        day_s: length of a day of the device, virtual seconds
+        history: number of device days simulated before the run starts
+        measure: how the daily phantom is measured, "sampled" (values drawn from their distribution)
+            or "image" (an image is simulated and analysed)
+        quarantine: leave out studies acquired in quarantine, and send no updates meanwhile
+        adapt: number of rounds after a protocol change in which only the normalisation layers and
+            the head are trained, 0 for none
+        recovery_tolerance: after a protocol change a twin's updates have full weight again when the
+            quality of its model is at most this much below that before the change
+        alarm_drop: raise the maintenance flag, which asks for a phantom, when the quality of the
+            model is this much below its best in two evaluations in a row; 0 for never
+        relearn: take a protocol change from the headers, at once, instead of from two phantoms, and
+            learn only from studies of the present protocol
+        protocol: settings for the scan of the phantom, null for the clinical settings of each
+            scanner
+        qa: limits and control charts of the quality assurance
+        workload: number and kind of patients per day
+        ageing: gradual changes of the scanner
+        wear: constants for the wear of the X-ray tube
+    """
+
+    day_s: Annotated[float, Interval(ge=1e-3, le=1e9)] = 86_400.0
+    history: Annotated[int, Interval(ge=0, le=10_000)] = 25
+    measure: Literal["sampled", "image"] = "sampled"
+    quarantine: bool = True
+    adapt: Annotated[int, Ge(0)] = 1
+    recovery_tolerance: Annotated[float, Interval(ge=0, le=1)] = 0.02
+    alarm_drop: Annotated[float, Interval(ge=0, le=1)] = 0.15
+    relearn: bool = False
+    protocol: phantoms.PhantomProtocol | None = None
+    qa: QaPolicy = field(default_factory=QaPolicy)
+    workload: PatientWorkload = field(default_factory=PatientWorkload)
+    ageing: Ageing = field(default_factory=Ageing)
+    wear: TubeConstants = field(default_factory=TubeConstants)
+
+    def __post_init__(self) -> None:
+        """Check the protocol of the phantom.
+
+        Raises:
+            ScenarioError: E118 if the phantom cannot be scanned with it
+        """
+        self.build_simulation_config(Scanner())
+
+    def build_simulation_config(self, scanner: Scanner) -> SimulationConfig:
+        """Return the settings for the simulation of a device with these clinical settings."""
+        return SimulationConfig(
+            day_s=self.day_s,
+            measure=self.measure,
+            protocol=self.protocol or phantoms.PhantomProtocol.from_scanner(scanner),
+            policy=self.qa,
+            workload=self.workload,
+            ageing=self.ageing,
+            wear=self.wear,
+            history=self.history,
+        )
+
+    @property
+    def coupling(self) -> DeviceLearningConfig:
+        """Influence of the device on the learning of its twin."""
+        return DeviceLearningConfig(
+            self.quarantine, self.adapt, self.recovery_tolerance, self.alarm_drop, self.relearn
+        )
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if self.relearn and scenario.arrivals is None:
+            problem = "no studies of a new protocol arrive during the run"
+            yield Conflict("device.relearn", problem, "add `arrivals: {}`")
+
+
+def find_fault_conflicts(scenario: Any) -> Iterator[Conflict]:
+    """Yield the incidents of scanners without a device to act on, or studies that can show them."""
+    source = scenario.data.source
+    for index, incident in enumerate(convert_to_seconds(scenario.incidents, scenario.day_s)):
+        faults = [effect for effect in incident.effects() if isinstance(effect, DeviceFault)]
+        kind, path = incident.kind, ("incidents", index, "kind")
+        changes_images = any(affects_images(fault.kind, fault.params) for fault in faults)
+        if changes_images and getattr(source, "is_grey", False):
+            data = get_policy_name(source)
+            problem = f"{kind} changes CT numbers, but the images of data: {data} have none"
+            yield Conflict(path, problem, "use synthetic_ct or dicom data")
+        elif faults and scenario.device is None:
+            problem = f"{kind} needs simulated scanners, but the scenario has none"
+            yield Conflict(path, problem, "add `device: {}`")
+        elif isinstance(incident, CaseMixShift) and scenario.arrivals is None:
+            problem = f"{kind} changes the arriving patients, but no studies arrive during the run"
+            yield Conflict(path, problem, "add `arrivals: {}`")
+        elif isinstance(incident, CaseMixShift) and source.targets:
+            problem = f"{kind} changes the shares of classes, but these images have values"
+            yield Conflict(path, problem)
+
+
+def convert_device_faults(
+    faults: Sequence[DeviceFault], device: DeviceSection
+) -> tuple[ScheduledFault, ...]:
+    """Convert the faults of a device from virtual seconds to device days.
+
+    Raises:
+        ScenarioError: E109, E110, E118 or E126 if a device cannot have such a fault
+    """
+    return tuple(
+        ScheduledFault(
+            fault.kind,
+            _convert_to_device_day(fault.start, device),
+            _convert_to_device_day(fault.stop, device),
+            fault.params,
+        )
+        for fault in faults
+    )
+
+
+def check_devices(
+    scenario: Any,
+    incidents: Sequence[Incident],
+    catalogue: Catalogue,
+    scanners: Mapping[str, Scanner],
+) -> None:
+    """Check that scanners can have the faults of the incidents, and that studies can show them.
+
+    Args:
+        incidents: its incidents, with times in virtual seconds
+
+    Raises:
+        DataError: E336 if a fault changes Hounsfield units, but the images have none
+        ScenarioError: E118 if a fault exceeds the range of the simulation or names an unknown
+            class; E128 if existing images cannot be changed in this way
+    """
+    faults_by_twin: dict[str, list[DeviceFault]] = {}
+    for index, incident in enumerate(incidents):
+        where = f"incidents[{index}]"
+        for fault in (effect for effect in incident.effects() if isinstance(effect, DeviceFault)):
+            _check_studies(scenario, fault, catalogue, where)
+            faults = faults_by_twin.setdefault(fault.twin, [])
+            faults.append(fault)
+            if scenario.device is None:
+                continue
+            try:
+                _check_faults(scenario.device, scanners[fault.twin], faults)
+            except P2pftlError as error:
+                raise type(error)(
+                    error.code, f"{incident.kind}: {error.problem}", where=where, fix=error.fix
+                ) from None
+
+
+def _check_faults(device: DeviceSection, scanner: Scanner, faults: Sequence[DeviceFault]) -> None:
+    protocol = device.build_simulation_config(scanner).protocol
+    validate_faults(scanner, protocol, convert_device_faults(faults, device))
+
+
+def list_invisible_faults(scenario: Any, world: World, catalogue: Catalogue) -> list[str]:
+    """Return a note for each fault of a scanner that no image will show."""
+    if scenario.arrivals is None:
+        return [
+            f"no image shows the {fault.kind} of {fault.twin}: without `arrivals` no study is"
+            " acquired after it"
+            for name in world.topology.names
+            for fault in world.device_faults(name)
+            if affects_images(fault.kind, fault.params)
+        ]
+    if scenario.device is not None and catalogue.unit != "HU":
+        return ["these images have no CT numbers: changes of a scanner are seen only in phantoms"]
+    return []
+
+
+def describe_devices(
+    device: DeviceSection, scanners: Mapping[str, Scanner]
+) -> dict[str, dict[str, Any]]:
+    """Return the facts that a plan shows about the device of each twin. Imports torch."""
+    return {name: _describe_device(device, scanner) for name, scanner in scanners.items()}
+
+
+def _describe_device(device: DeviceSection, scanner: Scanner) -> dict[str, Any]:
+    from p2pftl.scanner.simulator.device import adapt_qa_policy  # imports torch
+
+    config = device.build_simulation_config(scanner)
+    policy = adapt_qa_policy(config.policy, config.protocol)
+    return {
+        "day_s": config.day_s,
+        "history": config.history,
+        "measure": config.measure,
+        "protocol": {k: v for k, v in asdict(config.protocol).items() if k != "mtf" or v},
+        "limits": asdict(policy.limits),
+        "charts": asdict(policy.charts),
+    }
+
+
+def _convert_to_device_day(t: float, device: DeviceSection) -> float:
+    return round(t / device.day_s, DAY_DIGITS) + device.history
+
+
+def _check_studies(scenario: Any, fault: DeviceFault, catalogue: Catalogue, where: str) -> None:
+    source = scenario.data.source
+    if affects_images(fault.kind, fault.params) and catalogue.unit != "HU":
+        problem = (
+            f"{fault.kind} changes Hounsfield units, but the {get_policy_name(source)} data are"
+            " grey values"
+        )
+        raise DataError(
+            codes.NEEDS_HU_AND_SPACING,
+            problem,
+            where=where,
+            fix="remove it, or use synthetic_ct or dicom data",
+        )
+    if (
+        scenario.arrivals is not None
+        and (change := find_rescan_reason(fault.kind, fault.params))
+        and type(source).load_anatomy is DataSource.load_anatomy
+    ):
+        problem = f"{fault.kind}: existing images cannot be given {change}"
+        raise ScenarioError(
+            codes.CONFLICTING_SETTINGS,
+            problem,
+            where=where,
+            fix="use synthetic_ct data, or leave `arrivals` out",
+        )
+    for name in fault.params.get("labels", {}):
+        known = name in catalogue.classes or (
+            name.isdecimal() and int(name) < len(catalogue.classes)
+        )
+        if not known:
+            fix = suggest_name(name, catalogue.classes)
+            raise ScenarioError(
+                codes.OUT_OF_RANGE,
+                f"{fault.kind}: there is no class {name[:64]!a}",
+                where=where,
+                fix=fix,
+            )

@@ -1,0 +1,393 @@
+"""Check the keys of a scenario against each other.
+
+What one policy or section needs is declared there; see `p2pftl.requirements`. Here are the checks
+that hold for every policy of a kind, and those of the plain keys.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import MISSING, fields, is_dataclass
+from typing import Any
+
+from p2pftl import codes
+from p2pftl.attacks.interfaces import ScriptedAttack
+from p2pftl.attacks.script import find_attack_conflicts
+from p2pftl.data.kernel_table import BUILT_IN_KERNELS
+from p2pftl.data.sources.domains import Domains
+from p2pftl.errors import P2pftlError, suggest_name
+from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.distillation.extension import has_extra_parameters
+from p2pftl.policy_files import get_policy_file
+from p2pftl.registry import find_policy, get_policy_name, list_policies
+from p2pftl.requirements import LEAVE_OUT, Conflict
+from p2pftl.scanner.simulator.section import find_fault_conflicts
+from p2pftl.scenario.parsing.yaml_text import KeyPath
+from p2pftl.scenario.pretraining import EXAMPLE_MODEL, find_weights_conflicts, find_window_conflicts
+from p2pftl.scenario.rank_audit import find_small_neighbourhoods
+from p2pftl.scenario.robustness import find_rule_mistakes
+from p2pftl.scenario.schema import CloudSection, DataSection, Scenario
+from p2pftl.tasks.interfaces import DataKind
+from p2pftl.terminal_text import join_names
+from p2pftl.world.device_incidents import KernelChange, SoftwareUpgrade, convert_to_seconds
+from p2pftl.world.incidents import Crash
+from p2pftl.world.timeline import check_incidents
+from p2pftl.world.topology import Topology
+
+# Their conflicts come first: no change of another policy would help against them.
+_LEADING_KEYS = ("task", "data", "privacy", "secure_aggregation")
+_DATA_WORDS: dict[DataKind, str] = {
+    "labels": "images with a class",
+    "targets": "images with values, which data.targets names",
+    "domains": "images of another domain, with other classes, for each twin",
+    "boxes": "images with boxes",
+    "masks": "volumes with masks",
+    "volume_labels": "volumes with a class",
+    "volume_targets": "volumes with values",
+}
+# Keys of an incident that an error may be about; the first that the file contains is reported.
+_REPORTED_KEYS = {
+    codes.UNKNOWN_TWIN: ("twin", "link", "groups"),
+    codes.INVALID_INCIDENT_TIME: ("until", "revive_after", "at", "day"),
+    codes.NO_TWIN_LEFT: (),
+    codes.INVALID_PARTITION: ("groups",),
+    codes.CONFLICTING_SETTINGS: ("twin",),
+}
+
+
+def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conflict]:
+    """Yield the conflicts of a scenario, the most basic first; its topology may give E2xx.
+
+    Args:
+        text: plain values of its file
+    """
+    yield from _check_data_kind(scenario)
+    yield from _check_volumes(scenario)
+    yield from _check_unsupported(scenario)
+    yield from find_window_conflicts(scenario)
+    yield from _check_metrics(scenario)
+    yield from _check_knowledge(scenario)
+    for key in dict.fromkeys((*_LEADING_KEYS, *vars(scenario))):
+        for feature in _list_features(getattr(scenario, key)):
+            yield from _check_feature(scenario, key, feature)
+    yield from find_weights_conflicts(scenario)
+    yield from _check_plain_keys(scenario, text)
+    yield from _check_aggregator(scenario)
+    yield from _check_validation_metrics(scenario)
+    yield from _check_kernels(scenario)
+    yield from find_fault_conflicts(scenario)
+    yield from _check_crashes(scenario)
+    try:
+        topology = scenario.topology.build(scenario.seed)
+    except P2pftlError as error:
+        yield Conflict("topology", error.problem, error.fix, error.code, error.where)
+        return
+    yield from _check_site_tests(scenario, topology.names)
+    yield from find_attack_conflicts(scenario, topology.names)
+    for code, path, problem, fix in find_rule_mistakes(scenario, topology):
+        yield Conflict(path, problem, fix, code)
+    yield from _check_twin_names(scenario, topology.names)
+    yield from find_small_neighbourhoods(scenario, topology)
+    yield from _check_incidents(scenario, topology, text)
+
+
+def _list_features(value: object) -> Iterator[object]:
+    """Yield the value of a key, and the policies that it lists or holds."""
+    for item in value if isinstance(value, tuple) else (value,):
+        yield item
+        if isinstance(item, DataSection | CloudSection | ScriptedAttack):
+            yield from vars(item).values()
+
+
+def _check_feature(scenario: Scenario, key: str, feature: object) -> Iterator[Conflict]:
+    """Check what a policy or section declares in `requires` and `find_conflicts`."""
+    for wanted in getattr(feature, "requires", ()):
+        try:
+            if not wanted.is_met(scenario):
+                yield Conflict(wanted.key, wanted.because, wanted.describe_fix(), wanted.code)
+        except AttributeError as error:
+            problem = f"`requires` of {get_policy_name(feature)} cannot be checked: {error}"
+            fix = "list Requires(KEY, VALUE, because) with keys that `p2pftl schema` shows"
+            yield Conflict(key, problem, fix, codes.USER_CODE_FAILED)
+    if hasattr(feature, "find_conflicts"):
+        yield from (Conflict(*found) for found in feature.find_conflicts(scenario))
+
+
+def _check_unsupported(scenario: Scenario) -> Iterator[Conflict]:
+    for setting, reason in scenario.task.unsupported.items():
+        key, _, refused = setting.partition("=")
+        value, default = _read_setting(scenario, key)
+        if _format_value(value) == refused if refused else value != default:
+            is_policy = refused and is_dataclass(value)
+            yield Conflict(key, reason, "use another policy" if is_policy else LEAVE_OUT)
+
+
+def _check_volumes(scenario: Scenario) -> Iterator[Conflict]:
+    """Check that whole volumes meet nothing that is made for slices."""
+    if not scenario.model.volume_slices:
+        return
+    problem = "this is for slices, and the data are volumes"
+    for key in ("model.backbone", "knowledge.backbone"):
+        if _read_setting(scenario, key)[0] not in (None, "compact"):
+            fix = (
+                f"use compact, {EXAMPLE_MODEL} on each slice, or a model for volumes such as"
+                ' "torchvision.models.video:r3d_18"'
+            )
+            yield Conflict(key, problem, fix)
+    embedding = () if isinstance(scenario.model, PretrainedSpec) else ("model.embedding",)
+    for key in ("model.adapters", *embedding, "device", "arrivals"):
+        value, default = _read_setting(scenario, key)
+        if value != default:
+            yield Conflict(key, problem)
+
+
+def _check_metrics(scenario: Scenario) -> Iterator[Conflict]:
+    for metric in scenario.metrics:
+        if scenario.task.accepts_metric(metric):
+            continue
+        if metric.for_classifiers:
+            problem = f"{get_policy_name(metric)} is for classifiers, and the task is another one"
+            yield Conflict("metrics", problem)
+        else:
+            problem = "this task gives additional metrics nothing to judge"
+            yield Conflict(
+                "metrics", problem, "leave them out, or define its method `list_answers`"
+            )
+    if len(scenario.extra_metrics) < len(scenario.metrics):
+        yield Conflict("metrics", "the same metric is listed twice", "list each metric once")
+    for name in scenario.extra_metrics.keys() & {"confusion", *scenario.task.metrics.keys}:
+        fix = "leave it out, or register your metric under another name"
+        yield Conflict("metrics", f"the task already measures {name}", fix)
+
+
+def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
+    knowledge, task = scenario.knowledge, scenario.task
+    if knowledge is None:
+        return
+    name = get_policy_name(knowledge)
+    has_embeddings = "model.embedding" not in task.unsupported
+    if not task.has_class_logits:
+        problem = f"{name} compares which class twins predict, and they learn no common classes"
+        is_own = get_policy_file(type(task).__module__) is not None
+        fix = "if they do, write has_class_logits: ClassVar = True in the task"
+        yield Conflict("knowledge", problem, fix if is_own else LEAVE_OUT)
+    elif has_extra_parameters(knowledge) and not has_embeddings:
+        problem = f"{name} shares parameters of its own, which is for classifiers"
+        yield Conflict("knowledge", problem, "use gcml, mutual, distil or similar")
+    elif getattr(knowledge, "uses_embeddings", False) and not has_embeddings:
+        problem = "embeddings are those of classifiers, and the task is another one"
+        yield Conflict("knowledge.features", problem)
+
+
+def _check_data_kind(scenario: Scenario) -> Iterator[Conflict]:
+    kind, task = _get_data_kind(scenario.data.source), scenario.task
+    split = scenario.data.split
+    if kind in ("targets", "volume_targets", "masks") and getattr(split, "needs_classes", False):
+        problem = f"{get_policy_name(split)} divides patients by class, and these have none"
+        yield Conflict("data.split", problem, "use iid, quantity, scanner or site")
+    if kind in task.data_kinds:
+        return
+    tasks = [name for name in list_policies("task") if kind in _list_data_kinds(name)]
+    yield Conflict(
+        "data.use",
+        f"these are {_DATA_WORDS[kind]}, and task: {get_policy_name(task)} learns from"
+        f" {join_names(_DATA_WORDS[kind] for kind in task.data_kinds)}",
+        f"use task: {' or '.join(tasks)}, or other data" if tasks else "use other data",
+    )
+
+
+def _get_data_kind(source: Any) -> DataKind:
+    if isinstance(source, Domains):
+        return "domains"
+    if getattr(source, "has_boxes", False):
+        return "boxes"
+    if getattr(source, "has_masks", False):
+        return "masks"
+    has_targets = bool(getattr(source, "targets", ()))
+    if getattr(source, "volume_slices", 0):
+        return "volume_targets" if has_targets else "volume_labels"
+    return "targets" if has_targets else "labels"
+
+
+def _list_data_kinds(task: str) -> tuple[DataKind, ...]:
+    kinds: tuple[DataKind, ...] = getattr(find_policy("task", task), "data_kinds", ())
+    return kinds
+
+
+def _read_setting(scenario: Scenario, key: str) -> tuple[Any, Any]:
+    """Return the value of a key and its default, twice None where the scenario has no such key."""
+    owner: Any = None
+    value: Any = scenario
+    name = ""
+    for name in key.split("."):
+        owner, value = value, getattr(value, name, None)
+    item = next((item for item in fields(owner) if item.name == name), None) if owner else None
+    if item is None or not item.metadata.get("key", True):
+        return None, None
+    return value, item.default if item.default_factory is MISSING else item.default_factory()
+
+
+def _format_value(value: Any) -> str:
+    """Return a value as in `--set KEY=VALUE`, a policy by its name."""
+    if is_dataclass(value):
+        return get_policy_name(getattr(value, "coordinator", value))
+    return str(value).lower()
+
+
+def _check_plain_keys(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conflict]:
+    training = text.get("training") or {}
+    if training.get("steps") is not None and training.get("epochs") is not None:
+        yield Conflict("training.steps", "epochs and steps are both given", "keep one of them")
+    if scenario.fine_tune >= scenario.rounds:
+        problem = f"no round with exchange is left of {scenario.rounds}"
+        yield Conflict("fine_tune", problem, "use a smaller number, or more rounds")
+    if scenario.fine_tune and scenario.stop is not None:
+        problem = "a run that stops early would leave out the rounds without exchange at its end"
+        yield Conflict("stop", problem, "leave out stop or fine_tune")
+    for key in ("device", "arrivals"):
+        if scenario.data.permuted_labels and getattr(scenario, key) is not None:
+            problem = "does not work with data.permuted_labels, which is for a fixed set of studies"
+            yield Conflict(key, problem, "leave one of them out")
+    rescans = scenario.device and scenario.arrivals and scenario.arrivals.rescan_test
+    if scenario.evaluate.recovery_threshold is not None and not rescans:
+        problem = "the test images do not show a change of a scanner"
+        fix = "add `device: {}` and `arrivals: {rescan_test: true}`"
+        yield Conflict("evaluate.recovery_threshold", problem, fix)
+
+
+def _check_aggregator(scenario: Scenario) -> Iterator[Conflict]:
+    """Check what follows from an aggregator's `requires_every_update` and `merges`."""
+    name, rejects = get_policy_name(scenario.aggregator), scenario.gate and scenario.gate.can_reject
+    if rejects and not getattr(scenario.aggregator, "merges", True):
+        problem = f"{name} merges nothing, so there is no gain to measure"
+        yield Conflict("gate", problem, "leave it out, or use another aggregator")
+    if not getattr(scenario.aggregator, "requires_every_update", False):
+        return
+    if not getattr(scenario.transfer, "fixed", True):
+        problem = (
+            f"{name} needs the same shared layers in every round, but"
+            f" {get_policy_name(scenario.transfer)} shares more layers in later rounds"
+        )
+        yield Conflict("transfer", problem, "use another aggregator, or another transfer policy")
+    if scenario.cloud is not None:
+        reason = "the cloud's answer replaces a model, and its mass would be lost"
+        problem = f"{name} does not work with a cloud: {reason}"
+        yield Conflict("cloud", problem, "use cloud: null, or another aggregator")
+    if getattr(scenario.codec, "partial", False):
+        codec = get_policy_name(scenario.codec)
+        problem = f"{name} needs complete models, but {codec} sends only parts of them"
+        yield Conflict("codec", problem, "use a codec that sends everything, or another aggregator")
+    if rejects:
+        problem = f"{name} would lose the mass of rejected updates"
+        yield Conflict("gate", problem, "use gate: watch, or another aggregator")
+
+
+def _check_validation_metrics(scenario: Scenario) -> Iterator[Conflict]:
+    for key in ("gate", "stop", "tune"):
+        if (wanted := getattr(getattr(scenario, key), "metric", None)) is None:
+            continue
+        known = [metric.key for metric in scenario.measured if metric.on_validation]
+        if wanted not in known:
+            problem = f"{wanted} is not measured on validation images here"
+            yield Conflict(f"{key}.metric", problem, suggest_name(wanted, known))
+
+
+def check_kernel_names(names: Iterable[str]) -> Iterator[Conflict]:
+    """Check that added kernels hide no built-in one, and that DICOM can hold their names."""
+    for name in names:
+        if name in BUILT_IN_KERNELS:
+            problem, fix = "this kernel is built in", "choose another name"
+        elif not re.fullmatch(r"[A-Za-z0-9_+-]{1,16}", name):
+            problem, fix = "not a name of a kernel", "allowed: 1 to 16 letters, digits and _+-"
+        else:
+            continue
+        yield Conflict(("kernels", name), problem, fix, codes.OUT_OF_RANGE, key=True)
+
+
+def _check_kernels(scenario: Scenario) -> Iterator[Conflict]:
+    """Check that twins and incidents name kernels that exist."""
+    yield from check_kernel_names(scenario.kernels)
+    known = (*BUILT_IN_KERNELS, *scenario.kernels)
+    named: list[tuple[KeyPath, str]] = [
+        (("twins", name, "kernel"), scanner.kernel) for name, scanner in scenario.twins.items()
+    ]
+    named += [
+        (("incidents", index, "kernel"), incident.kernel)
+        for index, incident in enumerate(scenario.incidents)
+        if isinstance(incident, KernelChange | SoftwareUpgrade) and incident.kernel
+    ]
+    for path, kernel in named:
+        if kernel not in known:
+            hint = suggest_name(kernel, known)
+            fix = hint if hint.startswith("did") else "or add it under `kernels`"
+            yield Conflict(path, "must be one of " + ", ".join(known), fix, codes.UNKNOWN_POLICY)
+
+
+def _check_crashes(scenario: Scenario) -> Iterator[Conflict]:
+    """Check that no twin crashes again before it is restarted."""
+    crashes: dict[str, list[tuple[float, float]]] = {}
+    for index, incident in enumerate(scenario.incidents):
+        if not isinstance(incident, Crash):
+            continue
+        name, (start, stop) = incident.twin, incident.time_span()
+        for down, up in crashes.get(name, []):
+            if start < up and down < stop:
+                problem = f"{name} has already crashed, and is down from {down:g} s to {up:g} s"
+                fix = "let it crash again only after it is restarted"
+                path = ("incidents", index, "at")
+                yield Conflict(path, problem, fix, codes.INVALID_INCIDENT_TIME)
+        crashes.setdefault(name, []).append((start, stop))
+
+
+def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Conflict]:
+    for index, name in enumerate(scenario.data.left_out_sites):
+        if name in twins:
+            problem = f"{name} is a twin, and would train"
+            fix = "name a further site, or use fewer twins"
+            yield Conflict(("data", "left_out_sites", index), problem, fix)
+    if scenario.evaluate.lead not in ("all", *(metric.test for metric in scenario.measured)):
+        has_domains = _get_data_kind(scenario.data.source) == "domains"
+        fix = "use all" if has_domains else "name a site in data.left_out_sites"
+        yield Conflict("evaluate.lead", "the scenario has no such test", fix)
+
+
+def _check_twin_names(scenario: Scenario, twins: tuple[str, ...]) -> Iterator[Conflict]:
+    for name in scenario.twins:
+        if name not in (*twins, *scenario.data.left_out_sites):
+            problem, fix = "the topology has no such twin", _suggest_twin(name, twins)
+            yield Conflict(("twins", name), problem, fix, codes.UNKNOWN_TWIN, key=True)
+    for index, name in enumerate(scenario.data.permuted_labels):
+        if name not in twins:
+            problem, fix = f"the topology has no twin {name}", _suggest_twin(name, twins)
+            yield Conflict(("data", "permuted_labels", index), problem, fix, codes.UNKNOWN_TWIN)
+
+
+def _check_incidents(
+    scenario: Scenario, topology: Topology, text: Mapping[str, Any]
+) -> Iterator[Conflict]:
+    try:
+        incidents = convert_to_seconds(scenario.incidents, scenario.day_s)
+        check_incidents(incidents, topology, cloud=scenario.cloud is not None)
+    except P2pftlError as error:
+        fix = error.fix
+        if error.code == codes.UNKNOWN_TWIN and "'cloud'" in error.problem and not scenario.cloud:
+            fix = "the scenario has no cloud; add cloud: {use: fedavg}"
+        yield Conflict(_locate_incident_key(error, text), error.problem, fix, error.code)
+
+
+def _locate_incident_key(error: P2pftlError, text: Mapping[str, Any]) -> KeyPath:
+    match = re.fullmatch(r"incidents\[(\d+)\]", error.where)
+    if not match:
+        return ("incidents",)
+    index = int(match[1])
+    incident = text["incidents"][index]
+    key = next((key for key in _REPORTED_KEYS.get(error.code, ()) if key in incident), None)
+    return ("incidents", index, key) if key else ("incidents", index)
+
+
+def _suggest_twin(name: str, names: tuple[str, ...]) -> str:
+    hint = suggest_name(name, names)
+    if hint.startswith("did") or len(names) <= 12:
+        return hint
+    return f"allowed: {names[0]} to {names[-1]}"
