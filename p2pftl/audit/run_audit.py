@@ -124,8 +124,8 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
             continue
         samples = (*shard.train, *shard.validation)
         cohort = source.read(samples)
-        if name in factory.permuted_twins:
-            cohort = replace(cohort, labels=factory.num_classes - 1 - cohort.labels)
+        if name in plan.scenario.data.permuted_labels:
+            cohort = replace(cohort, labels=len(factory.class_names) - 1 - cohort.labels)
         task = factory.build_task(name, {"train": cohort})
         if not isinstance(task, LocalTask):
             problem, fix = "the task has no loss for one image", "derive it from NetworkTask"

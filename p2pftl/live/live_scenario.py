@@ -143,9 +143,10 @@ def make_live_factory(
         knowledge = replace(knowledge, min_patients=min_patients)
     factory = plan.make_participant_factory(previews, keys)
     cache = "" if site is None else str(site.absolute() / SITE_CACHE)
+    feature_cache = replace(factory.scenario.feature_cache, site_folder=cache)
     return replace(
         factory,
-        feature_cache=replace(factory.feature_cache, site_folder=cache),
+        scenario=replace(factory.scenario, feature_cache=feature_cache),
         settings=replace(factory.settings, encrypt=True, knowledge=knowledge),
         round_trip=outline.deadline / ROUND_TRIPS_PER_DEADLINE,
     )

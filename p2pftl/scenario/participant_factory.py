@@ -14,21 +14,17 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl import codes
 from p2pftl.attacks.attacker import Attacker
-from p2pftl.attacks.interfaces import ScriptedAttack, list_attackers, list_triggers
+from p2pftl.attacks.interfaces import list_attackers, list_triggers
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard, number_patients
 from p2pftl.data.previews import write_preview
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.distillation.extension import extend_transfer, has_extra_parameters
-from p2pftl.learning.transfer import Trainable
-from p2pftl.metrics import ImageMetric
 from p2pftl.params import ParameterLayout
 from p2pftl.policy_files import PolicyFile
 from p2pftl.protocol.cloud import Cloud
-from p2pftl.protocol.cloud_interfaces import Coordinator
 from p2pftl.protocol.io import Peer
 from p2pftl.protocol.plain_exchange import PlainExchange
 from p2pftl.protocol.privacy_budget import PrivacyBudget
@@ -38,10 +34,10 @@ from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.protocol.twin import Twin
 from p2pftl.protocol.twin_parts import Behaviour, Exchange
 from p2pftl.scanner.simulator.faults import affects_images
-from p2pftl.scanner.simulator.section import DeviceSection, convert_device_faults
+from p2pftl.scanner.simulator.section import convert_device_faults
 from p2pftl.scenario.privacy import TwinPrivacy
-from p2pftl.synthetic.study_stream import Arrivals
-from p2pftl.tasks.interfaces import DataShape, TaskPolicy, TwinSetup
+from p2pftl.scenario.schema import Scenario
+from p2pftl.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.world.topology import CLOUD
 from p2pftl.world.world import World
 
@@ -62,100 +58,78 @@ class ParticipantFactory:
     Attributes:
         files: Python files of the user's policies. This is the first field, so that the files are
             imported before the other fields, which may use their classes, are unpickled.
+        scenario: the scenario, with the precision and device of the plan, and without sinks
         settings: protocol settings that all participants share
         world: topology, links and incidents
         keys: keys of the participants; each is given only its own private keys
-        source: where the studies come from
         shards: samples of each twin; at a site only those of one twin, and none for its cloud
         scanners: scanner of each twin
-        num_classes: number of classes
         layout: parameter layout of a twin
-        task: what the twins learn
-        model: the section `model` of the scenario
-        compute: precision and device of the computation
-        recipe: settings of the training
-        feature_cache: storage for the outputs of frozen layers
-        transfer: policy that selects the trained and the shared layers
-        coordinator: policy of the cloud, None without a cloud
         simulated: whether the studies are simulated with the scanners of the twins
         previews: folder for pictures of each twin's studies, None for no pictures
-        device: settings of the simulated scanners, None without
-        arrivals: settings for studies acquired during the run, None for a fixed set
         class_names: names of the classes
         own_classes: class names of each twin, empty if all twins have the same classes; with
             classes of its own, a twin also has test images of its own
         left_out_samples: test samples of the sites that nobody trains on
         held_out_twins: twins that receive models but train and send none
-        permuted_twins: twins that number the classes in reverse order
-        extra_metrics: additional metrics for classifiers, by key
         target_scale: mean and standard deviation of the first target of all training images
         privacy: noise and steps of each twin, empty without differential privacy
-        attacks: the scripted attacks
         round_trip: longest time for a small message to a twin and back, s; None for that of the
             simulated links
-        trainable: what the run can change in the network
     """
 
     files: frozenset[PolicyFile]
+    scenario: Scenario
     settings: ProtocolSettings
     world: World
     keys: KeyStore
-    source: DataSource
     shards: Mapping[str, Shard]
     scanners: Mapping[str, Scanner]
-    num_classes: int
     layout: ParameterLayout
-    task: TaskPolicy
-    model: ModelSpec
-    compute: Compute
-    recipe: Recipe
-    feature_cache: FeatureCache
-    transfer: Any
-    coordinator: Coordinator | None
     simulated: bool
     previews: Path | None
-    device: DeviceSection | None = None
-    arrivals: Arrivals | None = None
     class_names: tuple[str, ...] = ()
     own_classes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     left_out_samples: tuple[Sample, ...] = ()
     held_out_twins: frozenset[str] = frozenset()
-    permuted_twins: frozenset[str] = frozenset()
-    extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
     target_scale: tuple[float, float] = (0.0, 1.0)
     privacy: Mapping[str, TwinPrivacy] = field(default_factory=dict)
-    attacks: tuple[ScriptedAttack, ...] = ()
     round_trip: float | None = None
-    trainable: Trainable = field(default_factory=Trainable)
     _cache: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def __call__(self, name: str) -> Peer:
         return self._build_cloud() if name == CLOUD else self._build_twin(name)
+
+    @property
+    def source(self) -> DataSource:
+        """Where the studies come from."""
+        return self.scenario.data.source
 
     def get_speed(self, name: str) -> float:
         """Return the compute speed of a participant relative to a nominal scanner."""
         return 1.0 if name == CLOUD else self.scanners[name].speed
 
     def _build_cloud(self) -> Cloud:
-        assert self.coordinator is not None
+        assert self.scenario.cloud is not None
+        coordinator = self.scenario.cloud.coordinator
         task = self._build_cloud_task() if self._can_score_cloud() else None
         initial = None
         # Where a minority may disagree, only the initial model tells an inverted one from it.
-        forms_clusters = getattr(self.coordinator, "forms_clusters", False)
+        forms_clusters = getattr(coordinator, "forms_clusters", False)
         if forms_clusters and self.shards and not self.own_classes:
             initial = (task or self._build_cloud_task()).initial_parameters()
         topology, keys = self.world.topology, self.keys.get_keys(CLOUD)
-        return Cloud(self.coordinator, self.settings, topology, keys, self.layout, task, initial)
+        return Cloud(coordinator, self.settings, topology, keys, self.layout, task, initial)
 
     def _can_score_cloud(self) -> bool:
         """Return whether the cloud's model is complete, and all twins have one test."""
-        if self.own_classes or self.permuted_twins or not self.shards:
+        if self.own_classes or self.scenario.data.permuted_labels or not self.shards:
             return False
         knowledge = self.settings.knowledge
         if has_extra_parameters(knowledge) and knowledge.untrained_rounds:
             # After these rounds the cloud's class statistics are out of date.
             return not self.settings.has_exchange(knowledge.untrained_rounds)
-        transfer = extend_transfer(self.transfer, knowledge)
+        transfer = extend_transfer(self.scenario.transfer, knowledge)
         plans = [transfer.plan(r, self.layout) for r in range(self.settings.rounds)]
         return all(
             {name for phase in plan.phases if phase.epochs != 0 for name in phase.trained}
@@ -186,9 +160,9 @@ class ParticipantFactory:
         description = describe_twin(
             shard,
             scanner,
-            self.num_classes,
+            len(self.class_names),
             simulated=self.simulated,
-            permuted=name in self.permuted_twins,
+            permuted=name in self.scenario.data.permuted_labels,
         )
         if isinstance(cohorts["train"], VolumeCohort):
             description["labels"] = cohorts["train"].count_contours()
@@ -215,10 +189,8 @@ class ParticipantFactory:
             "train": train,
             "validation": self._permute_labels(name, self._read_samples(shard.validation)),
         }
-        if self.own_classes:
-            test_set = name
-        else:
-            test_set = "permuted" if name in self.permuted_twins else "common"
+        shared_test = "permuted" if name in self.scenario.data.permuted_labels else "common"
+        test_set = name if self.own_classes else shared_test
         cohorts["test"] = self._make_once(
             f"test {test_set}", lambda: self._permute_labels(name, self._read_samples(shard.test))
         )
@@ -229,7 +201,7 @@ class ParticipantFactory:
                 f"left-out test {test_set}",
                 lambda: self._permute_labels(name, self._read_samples(self.left_out_samples)),
             )
-        for trigger in list_triggers(self.attacks)[:1]:
+        for trigger in list_triggers(self.scenario.attacks)[:1]:
             make_test = partial(trigger.make_trigger_test, cohorts["test"])
             cohorts["backdoor_test"] = self._make_once(f"backdoor test {test_set}", make_test)
         return cohorts
@@ -269,20 +241,21 @@ class ParticipantFactory:
         return PlainExchange(twin)
 
     def _build_behaviour(self, twin: Twin, train: Any) -> Behaviour:
-        if twin.name not in list_attackers(self.attacks):
+        if twin.name not in list_attackers(self.scenario.attacks):
             return Behaviour()
-        return Attacker(twin, self.attacks, train, self.num_classes)
+        return Attacker(twin, self.scenario.attacks, train, len(self.class_names))
 
     def build_task(self, name: str, cohorts: Mapping[str, Any]) -> Task:
         """Return what a twin learns from its cohorts, by split. Needs torch."""
+        scenario = self.scenario
         setup = TwinSetup(
             name=name,
-            data=DataShape(self.class_names, self.source.size, self.model, self.trainable),
+            data=DataShape(self.class_names, self.source.size, scenario.model, scenario.trainable),
             cohorts=cohorts,
-            recipe=self.recipe,
-            transfer=self.transfer,
+            recipe=scenario.training,
+            transfer=scenario.transfer,
             seed=self.settings.seed,
-            compute=self.compute,
+            compute=scenario.compute,
             last_round=self.settings.rounds - 1,
             preview_path=self.previews and self.previews / f"{name}{RESULTS_SUFFIX}.png",
             make_once=self._make_once,
@@ -290,11 +263,11 @@ class ParticipantFactory:
             own_classes=self.own_classes.get(name, ()),
             receive_only=name in self.held_out_twins,
             knowledge=self.settings.knowledge,
-            feature_cache=self.feature_cache,
-            extra_metrics=self.extra_metrics,
+            feature_cache=scenario.feature_cache,
+            extra_metrics=scenario.extra_metrics,
             own_test_rows=self._find_own_test_rows(name) if "own_test" in cohorts else (),
         )
-        return self.task.build_task(setup)
+        return scenario.task.build_task(setup)
 
     def _find_own_test_rows(self, name: str) -> tuple[int, ...]:
         shard = self.shards[name]
@@ -303,7 +276,8 @@ class ParticipantFactory:
 
     def _build_device_link(self, name: str, cohorts: Mapping[str, Cohort]) -> DeviceLink | None:
         """Return the link of a twin to its scanner, None without devices and arriving studies."""
-        if self.device is None and self.arrivals is None:
+        scenario = self.scenario
+        if scenario.device is None and scenario.arrivals is None:
             return None
         from p2pftl.protocol.device_link import DeviceLink
         from p2pftl.scanner.simulator.device import SimulatedScanner
@@ -313,14 +287,14 @@ class ParticipantFactory:
         scanner, seed = self.scanners[name], self.settings.seed
         faults = self.world.device_faults(name)
         device = coupling = None
-        if self.device is not None:
-            coupling = self.device.coupling
+        if scenario.device is not None:
+            coupling = scenario.device.coupling
             device = SimulatedScanner.new(
                 name,
                 seed=seed,
                 scanner=scanner,
-                config=self.device.build_simulation_config(scanner),
-                scheduled_faults=convert_device_faults(faults, self.device),
+                config=scenario.device.build_simulation_config(scanner),
+                scheduled_faults=convert_device_faults(faults, scenario.device),
             )
         scanner_changes = [
             (fault.start, fault.kind)
@@ -328,19 +302,19 @@ class ParticipantFactory:
             if affects_images(fault.kind, fault.params)
         ]
         archive = StudyArchive(
-            name, seed, self.shards[name], self.source, cohorts, scanner, self.arrivals,
+            name, seed, self.shards[name], self.source, cohorts, scanner, scenario.arrivals,
             classes=self.class_names, scanner_changes=scanner_changes, preview_folder=self.previews,
         )  # fmt: skip
         test = None
-        if self.arrivals and self.arrivals.rescan_test:
+        if scenario.arrivals and scenario.arrivals.rescan_test:
             test = RescannedTest(name, seed, self.shards[name], self.source, cohorts["test"])
         return DeviceLink(name, device, archive, coupling, metrics=self.settings.metrics, test=test)
 
     def _permute_labels(self, name: str, cohort: Cohort) -> Cohort:
         """Return the cohort with the classes numbered as the twin does."""
-        if name not in self.permuted_twins:
+        if name not in self.scenario.data.permuted_labels:
             return cohort
-        return replace(cohort, labels=self.num_classes - 1 - cohort.labels)
+        return replace(cohort, labels=len(self.class_names) - 1 - cohort.labels)
 
     def _read_samples(self, samples: tuple[Sample, ...]) -> Cohort:
         """Read samples, of which there may be none: an empty cohort has the shape of others."""
@@ -360,9 +334,6 @@ class ParticipantFactory:
     def __getstate__(self) -> dict[str, Any]:
         """Return all fields but with an empty cache, which belongs to one process."""
         return {item.name: getattr(self, item.name) for item in fields(self)} | {"_cache": {}}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__.update(state)
 
 
 def describe_twin(

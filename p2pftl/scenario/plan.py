@@ -91,41 +91,28 @@ class Plan(Federation):
             keys: keys of the participants, None for new ones
             on_cluster: whether messages may leave this machine
         """
-        scenario = self.scenario
+        # Sinks stay in this process; the files travel in a field of their own.
+        scenario = replace(self.scenario, compute=self.compute, sinks=(), files=frozenset())
         # Real images are shown only if the scenario asks for it.
         with_previews = self.catalogue.synthetic if scenario.previews is None else scenario.previews
         encrypt = scenario.security.is_encrypted(on_cluster=on_cluster)
         return ParticipantFactory(
-            files=find_policy_files(replace(scenario, sinks=())),  # sinks stay in this process
+            files=find_policy_files(replace(self.scenario, sinks=())),
+            scenario=scenario,
             settings=replace(self.settings, encrypt=encrypt),
             world=self.world,
             keys=keys or KeyStore.generate(self.names),
-            source=scenario.data.source,
             shards=self.shards,
             scanners=self.scanners,
-            num_classes=len(self.catalogue.classes),
             layout=self.layout,
-            model=scenario.model,
-            compute=self.compute,
-            recipe=scenario.training,
-            feature_cache=scenario.feature_cache,
-            transfer=scenario.transfer,
-            coordinator=scenario.cloud.coordinator if scenario.cloud else None,
             simulated=self.simulated,
-            device=scenario.device,
-            arrivals=scenario.arrivals,
             class_names=self.catalogue.classes,
             previews=previews if with_previews else None,
-            task=scenario.task,
             own_classes=self.catalogue.classes_by_twin,
             left_out_samples=self.left_out_samples,
             held_out_twins=self.held_out_twins,
-            permuted_twins=frozenset(scenario.data.permuted_labels),
-            extra_metrics=scenario.extra_metrics,
             target_scale=self.target_scale,
             privacy=self.privacy,
-            attacks=scenario.attacks,
-            trainable=scenario.trainable,
         )
 
     @property
