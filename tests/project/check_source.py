@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+import tomllib
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +17,20 @@ FORBIDDEN_TEXT = {
     r"\"E\d{3}\"(?![^\n]*\"\"\")": "error code as a literal; use p2pftl.codes",
     r"\b(?!README)[A-Z_]{4,}\.md\b": "refers to a file that is not in the repository",
     r"(?i)\bliars?\b": "write attacker or Byzantine node",
+}
+CORE = ("comparison", "live", "protocol", "runner", "scenario")
+MAY_NAME_POLICIES = ("methods.py", "robustness.py")  # the presets; the limits of robust rules
+METHOD_PARTS = (
+    "aggregator", "attack", "cloud", "codec", "exchange", "gate", "knowledge", "mixing", "pace",
+    "partners", "task", "transfer",
+)  # fmt: skip
+ENTRY_POINTS = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text("utf-8"))["project"][
+    "entry-points"
+]
+POLICY_CLASSES = {
+    target.partition(":")[2]
+    for part in METHOD_PARTS
+    for target in ENTRY_POINTS.get(f"p2pftl.{part}", {}).values()
 }
 
 
@@ -31,11 +46,26 @@ def find_faults(package: Path) -> Iterator[str]:
         is_subpackage = file.name == "__init__.py" and file.parent != package
         if is_subpackage and "May import" not in (ast.get_docstring(tree) or ""):
             yield f"{file}:1: say what the package holds, and what it 'May import'"
+        is_core = file.relative_to(package).parts[0] in CORE and file.name not in MAY_NAME_POLICIES
         for node in ast.walk(tree):
+            if is_core and isinstance(node, ast.expr) and _tests_for_policy(node):
+                yield f"{file}:{node.lineno}: tests for one policy; let the policy declare it"
             yield from (f"{file}:{problem}" for problem in _check_node(node))
         for pattern, problem in FORBIDDEN_TEXT.items() if file.name != "codes.py" else ():
             for match in re.finditer(pattern, text):
                 yield f"{file}:{text.count(chr(10), 0, match.start()) + 1}: {problem}"
+
+
+def _tests_for_policy(node: ast.expr) -> bool:
+    """Return whether an expression compares with the class or the name of a policy."""
+    match node:
+        case ast.Call(func=ast.Name(id="isinstance" | "issubclass"), args=[_, tested]):
+            forbidden = POLICY_CLASSES
+        case ast.Compare():
+            tested, forbidden = node, {*POLICY_CLASSES, "get_policy_name", "find_registered_name"}
+        case _:
+            return False
+    return any(isinstance(part, ast.Name) and part.id in forbidden for part in ast.walk(tested))
 
 
 def _check_node(node: ast.AST) -> Iterator[str]:

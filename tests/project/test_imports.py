@@ -38,6 +38,18 @@ def test_a_forbidden_line_is_found(tmp_path: Path, line: str) -> None:
     assert [fault.split(":")[1] for fault in find_faults(tmp_path)] == ["2"]
 
 
+@pytest.mark.parametrize(
+    "line",
+    ["isinstance(policy, Other | Fed3R)", "get_policy_name(policy) == 'lda'", "policy == Head()"],
+)
+def test_only_the_core_must_not_test_for_one_policy(tmp_path: Path, line: str) -> None:
+    for folder in ("runner", "strategies"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "module.py").write_text(f"isinstance(policy, Aggregator)\n{line}\n")
+    (fault,) = find_faults(tmp_path)
+    assert fault.startswith(f"{tmp_path / 'runner' / 'module.py'}:2:")
+
+
 def test_a_crowded_folder_and_an_undescribed_package_are_found(tmp_path: Path) -> None:
     (tmp_path / "part").mkdir()
     for name in ("__init__", *range(MAX_FILES_PER_FOLDER)):
