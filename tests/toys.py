@@ -317,9 +317,13 @@ class Toy:
         return self.speeds.get(name, 1.0)
 
     def build_exchange(self, twin: Twin) -> Exchange:
+        round_trip = partial(self.world.bound_round_trip, twin.name)
+        if self.settings.exchange:
+            exchange: Exchange = self.settings.exchange.build(twin, round_trip)
+            return exchange
         if not self.settings.secure_aggregation:
             return PlainExchange(twin)
-        return SecureExchange(twin, partial(self.world.bound_round_trip, twin.name))
+        return SecureExchange(twin, round_trip)
 
     def __call__(self, name: str) -> Peer:
         if name == CLOUD:

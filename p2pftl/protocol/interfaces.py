@@ -327,6 +327,7 @@ class ExchangeCost:
         hops: full messages that are sent one after the other
         description: what travels and what a twin keeps, in a few words
         notes: advice for the user
+        small_hops: small messages that are sent one after the other
     """
 
     full_messages: float
@@ -334,12 +335,16 @@ class ExchangeCost:
     hops: float
     description: str
     notes: tuple[str, ...] = ()
+    small_hops: float = 0.0
 
 
 class ExchangePolicy(Protocol):
     """Carries values beyond a twin's neighbours (entry point `p2pftl.exchange`).
 
     It replaces the merge of the neighbours' models by a protocol with messages of its own.
+
+    Optional attributes: `filters_updates = False` says that `update_filter` has no effect on it;
+    `under_attack` is a note that `plan` shows if the scenario has attacks.
     """
 
     def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:

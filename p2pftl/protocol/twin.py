@@ -318,7 +318,7 @@ class Twin:
 
     def _start_round(self, t: float) -> None:
         self.behaviour.start_round(t)
-        limit = self._find_round_limit(self.completed, in_step=self._is_in_step())
+        limit = self.find_round_limit(self.completed, in_step=self._is_in_step())
         number = next_round(self.mailbox.waiting, self.completed, self.settings, limit)
         if number >= self.settings.rounds:
             self._retire(t)
@@ -334,7 +334,7 @@ class Twin:
         self.emit(io.StartTraining(number, has_samples, work.samples, cost, self.validation_cost))
         self.recent_teachers, self.validation_cost = [], 0.0
         if not data.adapt:
-            self._change_shared_ranges(self.task.layout.ranges(work.shared))
+            self.change_shared_ranges(self.task.layout.ranges(work.shared))
         self.current_round = RoundState(
             number,
             degree=0,
@@ -359,7 +359,7 @@ class Twin:
         if receivers:
             vector = self.behaviour.present_model(self.shared_model.vector)
             self.exchange.share(t, receivers, vector)
-        else:
+        if not self._unconfirmed:  # no partners, or an exchange with messages of its own only
             self._finish_sharing(t)
 
     def _confirm(self, t: float, receipt: io.Receipt) -> None:
@@ -533,7 +533,7 @@ class Twin:
             model = self.model
             self.best_model = BestModel(event.round, float(value), model.ranges, model.values)
 
-    def _change_shared_ranges(self, ranges: Ranges) -> None:
+    def change_shared_ranges(self, ranges: Ranges) -> None:
         """Share the elements `ranges` of the model from now on."""
         if ranges == self.shared_ranges:
             return
@@ -551,7 +551,8 @@ class Twin:
         self.exchange.change_ranges(self.shared_ranges, ranges)
         self.shared_ranges = ranges
 
-    def _find_round_limit(self, number: int, *, in_step: bool) -> int:
+    def find_round_limit(self, number: int, *, in_step: bool) -> int:
+        """Return the latest round that the twin may join from round `number`."""
         proofs, twins = self.endpoint.signer.proofs, len(self.settings.everyone)
         limit = find_round_limit(proofs, twins, number, in_step=in_step)
         return min(limit, self.settings.rounds - 1)  # so that no number of attackers ends its run
@@ -673,7 +674,7 @@ class Twin:
         """Take the updates to merge now; a twin that missed its round joins a later one."""
         current = self.get_round()
         if self.settings.pace.catch_up and not self.settings.aggregator.requires_every_update:
-            limit = self._find_round_limit(current.number, in_step=False)
+            limit = self.find_round_limit(current.number, in_step=False)
             missed = find_missed_round(self.mailbox.waiting, current, limit)
             if missed is not None:
                 current.number, current.late = missed, True

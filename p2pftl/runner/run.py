@@ -562,8 +562,8 @@ def show_plan(scenario: Scenario) -> int:
             federation = replace(federation, source_facts=source.facts())
         plan = add_network(federation, run_with_torch)
     packing = plan.pack_processes(count_usable_cores()).reason
-    filters = scenario.update_filter and not scenario.secure_aggregation
-    security = f"{scenario.security.describe()}; update filter {'on' if filters else 'off'}"
+    filters = "on" if scenario.filters_updates else "off"
+    security = f"{scenario.security.describe()}; update filter {filters}"
     method = describe_method(dump_method(scenario))
     print_plan(create_planned_event(plan), method=method, packing=packing, security=security)
     if cache := describe_cache(scenario, plan.layout):

@@ -217,9 +217,10 @@ class Plan(Federation):
         graph = self.topology.union_graph()
         cost = exchange.predict_cost(graph, rounds - self.scenario.fine_tune, payload)
         size, messages = header_size + payload, cost.full_messages + cost.small_messages
-        transit = max(self._predict_transit(a, b, size) for a, b in self._list_pairs())
-        training = max(map(self.predict_training_time, self.shards), default=0.0)
-        seconds = training * rounds + transit * cost.hops
+        seconds = rounds * max(map(self.predict_training_time, self.shards), default=0.0)
+        for hops, length in ((cost.hops, size), (cost.small_hops, header_size)):
+            seconds += hops * max(self._predict_transit(*ab, length) for ab in self._list_pairs())
+        warning = getattr(exchange, "under_attack", "") if self.scenario.attacks else ""
         return {
             "bytes": round(cost.full_messages * payload + messages * header_size),
             "virtual_seconds": round(max(seconds, (rounds - 1) * self.settings.round_seconds), 3),
@@ -227,7 +228,7 @@ class Plan(Federation):
             "header_bytes": header_size,
             "messages": round(messages),
             "exchange": cost.description,
-            "notes": list(cost.notes),
+            "notes": [*cost.notes, *filter(None, [warning])],
         }
 
     def predict_evaluation_interval(self) -> float:

@@ -412,6 +412,12 @@ class Scenario:
         return Trainable(self.transfer, adapts=bool(self.device and self.device.adapt))
 
     @property
+    def filters_updates(self) -> bool:
+        """Whether the update filter is on, and gets to see single models."""
+        sees_models = getattr(self.exchange, "filters_updates", not self.secure_aggregation)
+        return self.update_filter and sees_models
+
+    @property
     def network(self) -> str:
         """The network that the twins train, in a few words."""
         if isinstance(self.model, CustomModelSpec):

@@ -51,9 +51,7 @@ def _describe_attackers(scenario: Scenario, runs: Sequence[RunResult]) -> dict[s
     facts = describe_attacks(scenario)
     attackers = set(facts.get("attacks", ()))
     named = sum(len(run.suspects & attackers) for run in runs)
-    defence = (
-        ["update filter"] if scenario.update_filter and not scenario.secure_aggregation else []
-    )
+    defence = ["update filter"] if scenario.filters_updates else []
     defence.append(get_policy_name(scenario.aggregator))
     if scenario.cloud:
         defence.append(f"cloud {get_policy_name(scenario.cloud.coordinator)}")
