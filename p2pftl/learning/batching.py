@@ -8,8 +8,11 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 
+import numpy as np
+
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.transfer import Phase, TrainingPlan
+from p2pftl.params import ParameterLayout, Vector
 
 
 def samples_seen(recipe: Recipe, plan: TrainingPlan, n: int) -> int:
@@ -26,6 +29,22 @@ def samples_seen(recipe: Recipe, plan: TrainingPlan, n: int) -> int:
             passes, rest = divmod(recipe.steps, len(sizes))
             total += passes * n + sum(sizes[:rest])
     return total
+
+
+def spread_shift(
+    shift: Vector, layout: ParameterLayout, recipe: Recipe, plan: TrainingPlan, n: int
+) -> Vector:
+    """Divide each element of `shift` by the steps that train it, on `n` images.
+
+    Args:
+        shift: see `CurrentData.shift`; elements behind those of `layout` are left out
+    """
+    steps = np.zeros(layout.size, np.float32)
+    for phase in plan.phases:
+        count = sum(1 for _ in iterate_batches(n, recipe, phase)) if n else 0
+        for start, stop in layout.ranges(phase.trained):
+            steps[start:stop] += count
+    return shift[: layout.size] / np.maximum(steps, np.float32(1))
 
 
 def split_into_batches(n: int, batch: int) -> list[slice]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
@@ -17,7 +17,7 @@ from p2pftl.errors import ScenarioError
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.policy_files import NetworkFile, OwnFunction
 from p2pftl.registry import FunctionOrName
-from p2pftl.requirements import Conflict
+from p2pftl.requirements import Conflict, Requires
 
 Backbone = Literal[
     "compact", "squeezenet1_1", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"
@@ -250,6 +250,28 @@ class Compute:
     device: Device | Literal["auto"] = "auto"
 
 
+def _require_for_drift(key: str, is_allowed: Callable[[Any], object], fix: str) -> Requires:
+    because = "training.drift_correction needs a merge that is a mean of whole, trained models"
+    return Requires(key, is_allowed, because, f"use {fix}, or training.drift_correction: 0")
+
+
+def _is_mean(policy: Any) -> bool:
+    return bool(vars(type(policy)).get("is_mean"))  # a subclass may do anything
+
+
+_DRIFT_REQUIREMENTS = (
+    _require_for_drift("aggregator", _is_mean, "aggregator: weighted_mean"),
+    _require_for_drift("cloud.coordinator", _is_mean, "cloud: fedavg"),
+    _require_for_drift("codec", lambda codec: not codec.partial, "codec: dense"),
+    _require_for_drift("gate", lambda gate: not (gate and gate.can_reject), "gate: null"),
+    _require_for_drift(
+        "knowledge",
+        lambda knowledge: knowledge is None or getattr(knowledge, "has_closed_form_head", False),
+        "knowledge: null or lda",
+    ),
+)
+
+
 @dataclass(frozen=True)
 class Recipe:
     """Hyperparameters of local training in one round.
@@ -288,6 +310,8 @@ class Recipe:
         warmup: number of rounds at the start in which the learning rate rises linearly towards `lr`
         max_gradient_norm: gradient clipping: largest L2 norm of the gradient of a step, over all
             trained parameters; null: the task's own limit, if it has one
+        drift_correction: share of the gap between a twin's trained and merged model that its later
+            steps make up for, such as 0.5; it sends nothing. 0: no correction
         rounds: number of rounds of the run; not a key of the file
     """
 
@@ -313,11 +337,17 @@ class Recipe:
     schedule: Literal["constant", "cosine"] = "constant"
     warmup: Annotated[int, Ge(0)] = 0
     max_gradient_norm: Annotated[float, Gt(0)] | None = None
+    drift_correction: Annotated[float, Interval(ge=0, le=1)] = 0.0
     rounds: int = field(default=0, metadata={"key": False})
 
     def __post_init__(self) -> None:
         """Write the optimizer's name in lower case."""
         object.__setattr__(self, "optimizer", self.optimizer.lower())
+
+    @property
+    def requires(self) -> tuple[Requires, ...]:
+        """What the other keys of a scenario must be."""
+        return _DRIFT_REQUIREMENTS if self.drift_correction else ()
 
     @property
     def optimizer_arguments(self) -> dict[str, Any]:

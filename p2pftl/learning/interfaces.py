@@ -43,11 +43,14 @@ class CurrentData:
         version: number that identifies this data among those of the twin
         cohorts: cohorts that replace the task's own, by split ("train", "validation")
         adapt: whether to train only normalisation layers and head, and to share nothing
+        shift: the drift correction: what local training is to add to the parameters, in equal parts
+            after each step, float32 [size]; None for no correction
     """
 
     version: int = 0
     cohorts: Mapping[str, Any] = field(default_factory=dict, compare=False)
     adapt: bool = False
+    shift: Vector | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,7 @@ class LocalTrainingResult:
         loss: mean loss over the samples seen
         samples: samples seen, repeats counted
         optimizer_state: optimizer state for the next round, or None
+        is_shifted: whether `CurrentData.shift` was added
     """
 
     vector: Vector
@@ -67,6 +71,7 @@ class LocalTrainingResult:
     steps: int
     trained_fraction: float
     optimizer_state: OptimizerState | None = None
+    is_shifted: bool = False
 
 
 class Task(Protocol):

@@ -46,12 +46,14 @@ class PhaseOptimizer:
         phase: Phase,
         recipe: Recipe,
         state: FlatOptimizerState | None = None,
+        step_shift: Vector | None = None,
     ) -> None:
         """Create the optimizer that the recipe names.
 
         Args:
             phase: names of the trained parameters, and factors on the learning rate
             state: optimizer state after the last phase
+            step_shift: what each step adds to the trained parameters, see `spread_shift`
         """
         self._gradient, self._max_norm = network.grad, recipe.max_gradient_norm
         layout, trained = network.layout, network.parameters.keys() & set(phase.trained)
@@ -60,6 +62,11 @@ class PhaseOptimizer:
             for name, group in zip(layout.names, layout.groups, strict=True)
             if name in trained
         }
+        self._shifts = [
+            (network.flat[start:stop], torch.from_numpy(step_shift[start:stop]).to(network.device))
+            for start, stop in layout.ranges(trained)
+            if step_shift is not None
+        ]
         self._optimizer: _SlicedOptimizer | TorchOptimizer
         if has_flat_optimizer(recipe):
             self._optimizer = _SlicedOptimizer(recipe, network, factors, state or {})
@@ -79,6 +86,9 @@ class PhaseOptimizer:
             if norm > max_norm:
                 self._gradient.mul_(max_norm / norm)
         self._optimizer.step()
+        # Not added to the gradient: momentum, Adam and clipping would scale it anew at each twin.
+        for values, shift in self._shifts:
+            values.detach().add_(shift)
 
     def collect_state(self) -> FlatOptimizerState:
         """Return the state after the last phase, updated with that of this one."""

@@ -128,6 +128,7 @@ def train_network(
     key: TrainingKey,
     optimizer_state: FlatOptimizerState | None = None,
     distillation: DistillationLoss | None = None,
+    step_shift: Vector | None = None,
 ) -> TrainingResult:
     """Train `network` from `start` to the data of `objective`.
 
@@ -140,6 +141,7 @@ def train_network(
         transfer: policy that may add a term to the loss
         key: seed, twin and round
         optimizer_state: optimizer state after the last round
+        step_shift: what each step adds to the trained parameters, see `spread_shift`
 
     Raises:
         TrainingDiverged: E340 if the loss or the parameters are not finite
@@ -160,7 +162,9 @@ def train_network(
         for name, tensor in network.parameters.items()
         if name in trained
     }
-    training = _Training(network, objective, recipe, transfer, key, anchor, distillation)
+    training = _Training(
+        network, objective, recipe, transfer, key, anchor, distillation, step_shift
+    )
     state: FlatOptimizerState = {}
     if optimizer_state is not None and not recipe.reset_optimizer:
         state = optimizer_state
@@ -273,6 +277,7 @@ class _Training:
     key: TrainingKey
     anchor: Mapping[str, Tensor]
     distillation: DistillationLoss | None
+    step_shift: Vector | None
     loss: float = 0.0
     samples: int = 0
     order: BatchOrder = field(init=False)
@@ -297,7 +302,7 @@ class _Training:
             name: network.parameters[name] for name in phase.trained if name in network.parameters
         }
         start = {name: self.anchor[name] for name in parameters}
-        optimizer = PhaseOptimizer(network, phase, self.recipe, optimizer_state)
+        optimizer = PhaseOptimizer(network, phase, self.recipe, optimizer_state, self.step_shift)
         frozen = count_frozen_groups(network.layout, phase.trained)
         if self.distillation:
             frozen = self.distillation.common_depth(frozen)

@@ -26,6 +26,7 @@ from p2pftl.params import (
     scatter_ranges,
 )
 from p2pftl.protocol.cloud_interfaces import CoordinatorMemory
+from p2pftl.protocol.drift_correction import Drift, Trained
 from p2pftl.protocol.interfaces import (
     AggregatorState,
     DecodedPayload,
@@ -135,6 +136,7 @@ class TwinState:
         device_link: see `DeviceLink.save_state`, None without a device and arriving studies
         best_model: the best model so far, None if there is none
         private_steps: steps of DP-SGD spent, see `PrivacyBudget`
+        drift: state of the drift correction, None without one
     """
 
     incarnation: int
@@ -153,6 +155,7 @@ class TwinState:
     device_link: Mapping[str, Any] | None = None
     best_model: BestModel | None = None
     private_steps: int = 0
+    drift: Drift | None = None
 
     @property
     def vector(self) -> Vector:
@@ -180,7 +183,7 @@ class TwinState:
         Raises:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
         """
-        state: TwinState = unpack_state(data, [cls, BestModel])
+        state: TwinState = unpack_state(data, [cls, BestModel, Drift, Trained])
         return state
 
 
@@ -221,6 +224,7 @@ CHECKPOINT_TYPES = (
     CurrentData,
     DecodedPayload,
     DeviceStatus,
+    Drift,
     MessageHeader,
     Offer,
     PendingSum,
@@ -229,6 +233,7 @@ CHECKPOINT_TYPES = (
     SeenMessages,
     SharedModel,
     StartedTraining,
+    Trained,
     TwinState,
     View,
     ViewMember,

@@ -82,6 +82,8 @@ class Aggregator(Protocol):
         linear: True if `merge` returns the sum of the received vectors times the returned weights,
             and the own vector times the rest, with weights that depend on no vector. Only then can
             it merge under secure aggregation; each class must say so itself, it is not inherited.
+        is_mean: True if `merge` returns a mean in which the own model counts like the others, as
+            the drift correction needs; it is not inherited either
     """
 
     requires_every_update: ClassVar[bool] = False
@@ -89,6 +91,7 @@ class Aggregator(Protocol):
     reweighs: ClassVar[bool] = False
     zero_initialized: ClassVar[frozenset[str]] = frozenset()
     linear: ClassVar[bool] = False
+    is_mean: ClassVar[bool] = False
 
     def share(self, own: SharedModel, fanout: int, failed: int) -> tuple[SharedModel, SharedModel]:
         """Return the model that each receiver gets and the model that the twin keeps.

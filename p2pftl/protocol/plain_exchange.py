@@ -101,6 +101,9 @@ class PlainExchange(Exchange):
         twin.last_merged.update(dict.fromkeys([*weights, *refused], current.number))
         if answer := self._adopt_cloud_model(now, trial):
             weights = {CLOUD: 1.0}
+        if twin.drift:
+            ages = [(weights.get(update.sender, 0.0), update.staleness) for update in accepted]
+            twin.drift = twin.drift.count_lagging(now, ages)
         if trial:
             images = twin.description.get("validation", 0)
             twin.validation_cost = compute_trial_cost(trial, twin.get_data(), images)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from p2pftl.learning.config import Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.metrics import MetricSet
 from p2pftl.params import ParameterLayout
@@ -59,6 +60,7 @@ class ProtocolSettings:
         keep_best: whether each twin keeps its best model besides the current one
         secure_aggregation: pairwise pads on all values that twins send, None without
         exchange: carries values beyond the neighbours, None to merge those of the neighbours
+        corrected: the recipe of local training if it has a drift correction, else None
         saved_every: number of rounds from one saved state of a twin to the next
         round_seconds: least time from the start of one round to that of the next, s
         max_samples: most training samples that each twin can have; no limit for others
@@ -86,6 +88,7 @@ class ProtocolSettings:
     encrypt: bool = False
     secure_aggregation: SecureAggregation | None = None
     exchange: ExchangePolicy | None = None
+    corrected: Recipe | None = None
     saved_every: int = 1
     round_seconds: float = 0.0
     max_samples: Mapping[str, int] = field(default_factory=dict)

@@ -27,6 +27,7 @@ from p2pftl.protocol.checkpoint import (
     TwinState,
     identify_initial_model,
 )
+from p2pftl.protocol.drift_correction import Drift, Trained, check_shifted
 from p2pftl.protocol.endpoint import Endpoint
 from p2pftl.protocol.interfaces import Bytes, SharedModel, WeightedUpdate
 from p2pftl.protocol.merging import align_aggregator_state, next_round, score_twin_model
@@ -106,6 +107,7 @@ class Twin:
         self.recent_teachers: list[WeightedUpdate] = []  # the next training distils from them
         self.validation_cost = 0.0  # see `StartTraining`
         self.memory: OptimizerState | None = None
+        self.drift = Drift((), EMPTY_VECTOR) if settings.corrected else None
         self.incarnation, self.completed, self.seq, self.chosen_cloud_model = 1, 0, 0, -1
         self.last_merged: dict[str, int] = {}
         self.current_round: RoundState | None = None
@@ -186,12 +188,15 @@ class Twin:
         teachers = collect_teachers(started.teachers, started.shared_ranges, self.vector)
         options = {"teachers": teachers} if teachers else {}
         vector, number, data = self.vector, started.round, started.data
+        if self.drift and (recipe := self.settings.corrected) and not data.adapt:
+            data = replace(data, shift=self.drift.compute_shift(recipe, number, len(vector)))
         try:
             if self.privacy:
                 return self.privacy.train_locally(vector, number, data, self.memory)
-            return self.task.train_locally(vector, number, data, self.memory, **options)
+            result = self.task.train_locally(vector, number, data, self.memory, **options)
         except TrainingDiverged as error:
             return error
+        return check_shifted(result, data)
 
     def end_after(self, rounds: int) -> None:
         """Change the number of rounds; the twin must have completed fewer."""
@@ -222,6 +227,7 @@ class Twin:
             device_link=self.device_link.save_state() if self.device_link else None,
             best_model=self.best_model,
             private_steps=self.privacy.steps if self.privacy else 0,
+            drift=self.drift,
         )
 
     def restore(self, saved: bytes | memoryview, incarnation: int) -> None:
@@ -289,7 +295,7 @@ class Twin:
             self.privacy.restore(state.private_steps, incarnation - state.incarnation)
         self.incarnation = incarnation
         self.completed = state.completed
-        self.memory = state.memory
+        self.memory, self.drift = state.memory, state.drift
         self.last_sent = state.last_sent
         self.model = ModelDelta(self.model.initial, state.ranges, state.values)
         self.best_model = state.best_model
@@ -442,6 +448,9 @@ class Twin:
             vector=gather_ranges(result.vector, self.shared_ranges),
             age=self.shared_model.age + result.steps,
         )
+        # After skipped rounds the model is old, and its gap to the others is no drift.
+        if self.drift and result.is_shifted and number == self.completed:
+            self.drift = replace(self.drift, latest=Trained(self.shared_model.vector, number, t))
         self.emit(
             events.TrainingFinished(
                 t=t,
@@ -550,6 +559,7 @@ class Twin:
         )
         self.exchange.change_ranges(self.shared_ranges, ranges)
         self.shared_ranges = ranges
+        self.drift = self.drift and self.drift.realign(ranges, self.task.layout.size)
 
     def find_round_limit(self, number: int, *, in_step: bool) -> int:
         """Return the latest round that the twin may join from round `number`."""
@@ -689,6 +699,9 @@ class Twin:
     def finish_round(self, t: float, received: int) -> None:
         """Score the model if that is due, and ask for the next round."""
         current = self.get_round()
+        if self.drift:
+            merged = self.shared_model.vector
+            self.drift = self.drift.learn(merged, current.number, self.settings, self.task.layout)
         done = current.number + 1
         if done >= self.settings.rounds or done % self.settings.evaluate == 0:
             self._score_model(t, current.number)

@@ -155,6 +155,7 @@ class Federation:
             fine_tune=scenario.fine_tune,
             secure_aggregation=scenario.secure_aggregation,
             exchange=scenario.exchange,
+            corrected=scenario.training if scenario.training.drift_correction else None,
             round_seconds=scenario.live.round_seconds,
             saved_every=scenario.checkpoint.every,
             max_samples={name: studies * len(shard.train) for name, shard in self.shards.items()},
@@ -307,7 +308,8 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
             security=SecuritySection(),
         )
     if not scenario.exchanges:
-        scenario = replace(scenario, secure_aggregation=None)
+        training = replace(scenario.training, drift_correction=0.0)
+        scenario = replace(scenario, secure_aggregation=None, training=training)
     if scenario.exchanges or not has_extra_parameters(scenario.knowledge):
         return scenario
     return replace(scenario, knowledge=scenario.knowledge.without_exchange())

@@ -63,6 +63,11 @@ METHODS = {
         {"partners": "all", "cloud": None, "exchange": "records"},
         {"transfer": "head", "knowledge": "lda", "training": {"own_prior": True}},
     ),
+    "gossip_exact": _gossip(
+        "the exact mean over a spanning tree, with drift correction (Mishchenko 2022)",
+        exchange="tree",
+        training={"drift_correction": 0.5},
+    ),
     "hybrid": _gossip("gossip plus a FedAvg server", cloud="fedavg"),
     "fedavg": _no_gossip("federated averaging on a server (McMahan 2017)", "fedavg"),
     "fedprox": _no_gossip("FedAvg with a proximal term (Li 2020)", "fedavg", transfer="fedprox"),
@@ -255,6 +260,7 @@ def _get_shared_settings(values: Mapping[str, Any]) -> dict[str, Any]:
         settings["cloud.every"] = values["cloud"]["every"]
     if values["cloud"] or method.gossips:
         settings["secure_aggregation"] = "on" if values["secure_aggregation"] else "off"
+        settings["training.drift_correction"] = values["training"]["drift_correction"]
         for key in ("exchange", "aggregator", "gate"):
             if key not in method.keys:
                 settings[key] = _get_name(values[key]) or "none"
@@ -300,6 +306,8 @@ def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyP
     dropped |= {key for key, name in new.conditions.items() if _get_name(values.get(key)) != name}
     yield from ((key,) for key in dropped - {"training", "cloud"})
     yield from (("training", key) for key in new.keys.get("training", ()))
+    if "drift_correction" in old.keys.get("training", ()):
+        yield ("training", "drift_correction")
     if "optimizer" in new.keys.get("training", ()):
         yield ("training", "optimizer_args")
     cloud = values.get("cloud")

@@ -21,6 +21,7 @@ class WeightedMean(Aggregator):
     In difference form a missing neighbour falls back to the own model without renormalising.
     """
 
+    is_mean: ClassVar[bool] = True
     linear: ClassVar[bool] = True
 
     def merge(
@@ -71,6 +72,7 @@ class NeighbourhoodFedAvg(Aggregator):
     complete.
     """
 
+    is_mean: ClassVar[bool] = True
     linear: ClassVar[bool] = True
     reweighs: ClassVar[bool] = True
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from p2pftl.learning.batching import samples_seen
+from p2pftl.learning.batching import samples_seen, spread_shift
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import (
     CurrentData,
@@ -80,12 +80,12 @@ class LocalTask:
         assert not teachers
         recipe, key = self.recipe.at_round(round), (self.seed, self.name, round)
         objective = self.make_objective(self.cohort("train", data), recipe, key)
-        plan = self.training_plan(round, data)
-        return self.summarise_training(
-            train_network(
-                self.model, vector, objective, recipe, plan, self.transfer, key, optimizer_state
-            )
-        )
+        plan, shift = self.training_plan(round, data), self._spread_shift(round, data, objective)
+        result = train_network(
+            self.model, vector, objective, recipe, plan, self.transfer, key, optimizer_state,
+            step_shift=shift,
+        )  # fmt: skip
+        return replace(self.summarise_training(result), is_shifted=shift is not None)
 
     def train_privately(
         self,
@@ -113,12 +113,19 @@ class LocalTask:
         is_seeded = mechanism.privacy.randomness == "seed"
         source = NoiseSource((self.seed, self.name, steps_spent) if is_seeded else None)
         objective = self.make_objective(self.cohort("train", data), recipe, key)
+        shift = self._spread_shift(round, data, objective)
         training = PrivateTraining(
-            self.model, objective, recipe, self.transfer, key, mechanism, source
+            self.model, objective, recipe, self.transfer, key, mechanism, source, shift
         )
         with self.use_model():
-            plan = self.training_plan(round, data)
-            return self.summarise_training(training.run(vector, plan, optimizer_state))
+            result = training.run(vector, self.training_plan(round, data), optimizer_state)
+        return replace(self.summarise_training(result), is_shifted=shift is not None)
+
+    def _spread_shift(self, round: int, data: CurrentData, objective: Objective) -> Vector | None:
+        if data.shift is None:
+            return None
+        plan = self.training_plan(round, data)
+        return spread_shift(data.shift, self.layout, self.recipe, plan, len(objective))
 
     def use_model(self) -> AbstractContextManager[None]:
         """Return the context in which the shared network answers as this twin's."""

@@ -93,6 +93,7 @@ class PrivateTraining:
         transfer: policy that may add a term to the loss
         key: seed, twin and round
         source: random numbers, which no other training run may use
+        step_shift: see `spread_shift`; made of noisy models only, so it costs no privacy
     """
 
     network: FlatNetwork
@@ -102,6 +103,7 @@ class PrivateTraining:
     key: TrainingKey
     mechanism: GaussianMechanism
     source: NoiseSource
+    step_shift: Vector | None = None
     _loss: float = field(default=0.0, init=False)
     _samples: int = field(default=0, init=False)
     _steps: int = field(default=0, init=False)
@@ -170,7 +172,7 @@ class PrivateTraining:
         self, phase: Phase, anchor: Mapping[str, Tensor], state: FlatOptimizerState
     ) -> FlatOptimizerState:
         network = self.network
-        optimizer = PhaseOptimizer(network, phase, self.recipe, state)
+        optimizer = PhaseOptimizer(network, phase, self.recipe, state, self.step_shift)
         network.set_trainable(phase.trained)
         self.objective.begin_phase(phase, count_frozen_groups(network.layout, phase.trained))
         for _ in self.iterate_steps(phase, optimizer, anchor):

@@ -263,7 +263,7 @@ class TreeExchange(Exchange):
 
     def _drop(self, name: str) -> None:
         """Go on without a neighbour; start anew if twins behind it may be cut off."""
-        sweep = self._get_sweep()
+        sweep, note = self._get_sweep(), self._get_state(name)
         if sweep.heard_at.pop(name, None) is None:
             return
         if name == sweep.source:
@@ -272,9 +272,8 @@ class TreeExchange(Exchange):
         elif name == sweep.parent:
             sweep.parent, sweep.has_sent = None, False
             self._try_again()
-        elif (note := self._get_state(name)) and note.wave != NO_WAVE and not sweep.has_sent:
-            if note.wave[0] == sweep.wave[0]:
-                self._try_again()
+        elif note and note.wave != NO_WAVE and note.wave[0] == sweep.wave[0] and not sweep.has_sent:
+            self._try_again()
 
     def _forgive_silence(self) -> None:
         """Wait anew if the last timer is long overdue: this twin was off, not its neighbours."""

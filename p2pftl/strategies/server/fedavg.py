@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import ClassVar, Literal
 
 import numpy as np
 
@@ -25,6 +25,7 @@ class FedAvg:
     """
 
     weigh: Literal["samples", "quality"] = "samples"
+    is_mean: ClassVar[bool] = True  # see `Aggregator`
 
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory

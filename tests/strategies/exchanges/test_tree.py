@@ -65,7 +65,7 @@ class Listening(Unequal):
         return replace(super().workload(round, data), receive_only=self.name == "ct-03")
 
 
-def make_run(policy: Any = topologies.Ring(8), **options: Any) -> Toy:  # noqa: B008
+def make_run(policy: Any = topologies.Ring(8), **options: Any) -> Toy:
     options = {"rounds": 1, "task": Unequal, "pace": Synchronous(DEADLINE)} | options
     return toy(policy.build(1), exchange=SpanningTree(), **options)
 
