@@ -35,8 +35,8 @@ WAVE, SUM, MEAN, OVER = KINDS = ("wave", "sum", "mean", "over")
 """Kinds of message: a twin's state, the mean of its subtree, the result, and "I have left"."""
 LAST_ATTEMPT = 3
 NO_ROOT = -1
-IS_CHILD, ASKS, IS_LATE = 1, 2, 4
-"""Flags: the receiver is the sender's parent; it wants the receiver's mean; its model is old."""
+IS_CHILD, ASKS, IS_LATE, HAS_SENT = 1, 2, 4, 8
+"""Flags: the sender is a child of the receiver, wants its mean, has an old model, sent its sum."""
 
 Wave = tuple[int, int]
 """Attempt, from 0, and root, as an index into the names of all twins."""
@@ -79,6 +79,10 @@ class Note(NamedTuple):
     size: int
 
 
+Letter = tuple[str, int, Wave, int, Part]
+"""Kind, round, wave, flags and values of a message that is to be sent."""
+
+
 def pack_members(mask: int) -> bytes:
     """Return the bits of a number as `Part.members`."""
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
@@ -102,7 +106,6 @@ def combine_parts(parts: Sequence[Part], is_sum: npt.NDArray[np.bool_]) -> Part:
     return Part(pack_members(mask), samples, total.astype(np.float32))
 
 
-@lru_cache(maxsize=4)
 def measure_depths(graph: Graph) -> dict[str, int]:
     """Return the hops from the middle of its connected part to each twin.
 
@@ -122,6 +125,16 @@ def measure_depths(graph: Graph) -> dict[str, int]:
             middle = min(graph[middle], key=lambda name: (hops[name], name))
         depths |= nx.single_source_shortest_path_length(graph, middle)
     return depths
+
+
+@lru_cache(maxsize=4)  # the twins of a process share it
+def rank_twins(graph: Graph) -> dict[str, int]:
+    """Return the place of each twin in the order of roots, the most central first.
+
+    So without faults one twin alone starts a wave, and the tree is shallow.
+    """
+    depths = measure_depths(graph)
+    return {name: i for i, name in enumerate(sorted(depths, key=lambda one: (depths[one], one)))}
 
 
 def pack_payload(wave: Wave, flags: int, part: Part) -> Bytes:
@@ -167,7 +180,7 @@ def read_message(update: ReceivedUpdate, settings: ProtocolSettings) -> tuple[No
     if (
         attempt > LAST_ATTEMPT
         or not (0 <= root < twins or ((attempt, root) == NO_WAVE and header.kind != SUM))
-        or flags > IS_CHILD | ASKS | IS_LATE
+        or flags > IS_CHILD | ASKS | IS_LATE | HAS_SENT
         or mask >> twins
         or part.members != pack_members(mask)
         or bool(len(part.values)) != bool(has_mean and mask)

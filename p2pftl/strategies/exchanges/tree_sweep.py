@@ -21,6 +21,8 @@ import math
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
+import numpy as np
+
 from p2pftl import codes, events
 from p2pftl.errors import MessageError
 from p2pftl.learning.interfaces import CurrentData
@@ -28,18 +30,16 @@ from p2pftl.params import Ranges, Vector, gather_ranges
 from p2pftl.protocol import io
 from p2pftl.protocol.messaging import RoundState, draft_message_header
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
+from p2pftl.protocol.transport.value_checks import MAX_VALUE
 from p2pftl.protocol.twin import Twin
 from p2pftl.protocol.twin_parts import Exchange
 from p2pftl.strategies.exchanges import tree
-from p2pftl.strategies.exchanges.tree import NO_WAVE, Note, Part, Wave
+from p2pftl.strategies.exchanges.tree import NO_WAVE, Letter, Note, Part, Wave
 from p2pftl.strategies.server.similarity import mask_kinds
 
 BEATS_PER_DEADLINE = 4
 TRIES = 5  # of a message whose receipt says that it is lost
 DEADLINES_PER_TWIN = 3  # limit of a sweep: no honest one reaches it, even on a line
-
-Letter = tuple[str, int, Wave, int, Part]
-"""Kind, round, wave, flags and values of a message."""
 
 
 @dataclass
@@ -91,7 +91,7 @@ class TreeExchange(Exchange):
         self.served: set[tuple[str, int]] = set()
         self._index = twin.settings.everyone.index(twin.name)
         self._neighbours = twin.topology.neighbours(twin.name)
-        self._depths = tree.measure_depths(twin.topology.graph())
+        self._ranks = tree.rank_twins(twin.topology.graph())
         self._deadline = twin.settings.pace.closing_time(0.0, all_received=False)
         self._now = 0.0
         self._offered: Vector | None = None  # between `share` and `aggregate`
@@ -127,7 +127,10 @@ class TreeExchange(Exchange):
             self._end_round({})
             return
         own = Part(tree.pack_members(1 << self._index), max(1, current.training_samples), vector)
-        self._begin(Part() if current.sends_nothing else own, twin.shared_ranges, is_late=False)
+        # The parent would refuse the mean of a whole subtree with one diverged model in it.
+        is_sound = np.abs(twin.shared_model.vector).max(initial=0.0) <= MAX_VALUE
+        own = own if is_sound and not current.sends_nothing else Part()
+        self._begin(own, twin.shared_ranges, is_late=False)
         self.wake(now)
 
     def check(self, update: ReceivedUpdate) -> None:
@@ -167,7 +170,9 @@ class TreeExchange(Exchange):
             self._send(name, letter, tries + 1)
         elif arrives is None or arrives > self._now + self._deadline:
             self._lost.pop(name, None)
-            if self.sweep and not self.twin.retired and number == self._round and kind != tree.OVER:
+            sweep = None if self.twin.retired or number != self._round else self.sweep
+            # In live mode a twin that is done counts as away, while its mean may be on its way.
+            if sweep and kind != tree.OVER and not sweep.has_sent and name != sweep.source:
                 self._drop(name)
                 self.wake(self._now)
         elif name in self._lost:
@@ -179,11 +184,7 @@ class TreeExchange(Exchange):
         if self.sweep is None:
             return
         self._forgive_silence()
-        sweep = self.sweep
-        for name, heard_at in list(sweep.heard_at.items()):
-            is_silent = now >= heard_at + self._deadline and self._waits_for(name)
-            if is_silent or self._has_left(name) or not self.twin.keys.knows(name):
-                self._drop(name)
+        self._drop_missing()
         self._catch_up()
         self._choose_wave()
         self._choose_source()
@@ -220,6 +221,8 @@ class TreeExchange(Exchange):
                 self._answer(name, note)
         if sweep is None or note.round > self._round:
             return
+        if note.flags & tree.HAS_SENT and subtree is None and not self._has_sum(name, note.wave):
+            return  # its sum was refused or is late, so it must not keep this twin waiting
         if name not in sweep.heard_at:
             sweep.told.pop(name, None)
         sweep.heard_at[name] = self._now
@@ -259,7 +262,16 @@ class TreeExchange(Exchange):
         note = self._get_state(name)
         if note is None or note.wave != sweep.wave or sweep.wave == NO_WAVE:
             return True
-        return bool(note.flags & tree.IS_CHILD) and sweep.sums.get(name, (None,))[0] != sweep.wave
+        return bool(note.flags & tree.IS_CHILD) and not self._has_sum(name, sweep.wave)
+
+    def _has_sum(self, name: str, wave: Wave) -> bool:
+        return self._get_sweep().sums.get(name, (None,))[0] == wave
+
+    def _drop_missing(self) -> None:
+        for name, heard_at in list(self._get_sweep().heard_at.items()):
+            is_silent = self._now >= heard_at + self._deadline and self._waits_for(name)
+            if is_silent or self._has_left(name) or not self.twin.keys.knows(name):
+                self._drop(name)
 
     def _drop(self, name: str) -> None:
         """Go on without a neighbour; start anew if twins behind it may be cut off."""
@@ -317,24 +329,23 @@ class TreeExchange(Exchange):
         self._begin(sweep.own if keeps_model else Part(), self._find_ranges(number), is_late=True)
         for name in behind:
             self._send(name, (tree.OVER, number, NO_WAVE, 0, Part()))
+        self._drop_missing()
 
     def _choose_wave(self) -> None:
         """Join the best wave of a neighbour, or start one if no more central twin is there."""
-        sweep, names = self._get_sweep(), self.twin.settings.everyone
-
-        def rank(name: str) -> tuple[int, str]:
-            return self._depths[name], name
+        sweep, ranks, names = self._get_sweep(), self._ranks, self.twin.settings.everyone
 
         def rank_wave(wave: Wave) -> tuple[float, ...]:
-            return (math.inf,) if wave == NO_WAVE else (-wave[0], rank(names[wave[1]])[0], wave[1])
+            return (math.inf,) if wave == NO_WAVE else (-wave[0], ranks[names[wave[1]]])
 
-        waves = {name: note.wave for name in sweep.heard_at if (note := self._get_state(name))}
-        best = min(waves, key=lambda name: (rank_wave(waves[name]), rank(name)), default=None)
         if sweep.source:
             return
+        waves = {name: note.wave for name in sweep.heard_at if (note := self._get_state(name))}
+        best = min(waves, key=lambda name: (rank_wave(waves[name]), ranks[name]), default=None)
+        own = ranks[self.twin.name]
         if best and rank_wave(waves[best]) < rank_wave(sweep.wave):
             self._join(waves[best], best)
-        elif sweep.wave == NO_WAVE and all(rank(n) > rank(self.twin.name) for n in sweep.heard_at):
+        elif sweep.wave == NO_WAVE and all(ranks[name] > own for name in sweep.heard_at):
             self._join((0, self._index), None)
 
     def _join(self, wave: Wave, parent: str | None) -> None:
@@ -452,6 +463,7 @@ class TreeExchange(Exchange):
         sweep = self._get_sweep()
         flags = tree.IS_CHILD * (name == sweep.parent) | tree.ASKS * (name == sweep.source)
         flags |= tree.IS_LATE * sweep.is_late
+        flags |= tree.HAS_SENT * (sweep.has_sent and name == sweep.parent)
         kind = tree.WAVE if subtree is None else tree.SUM
         return kind, self._round, sweep.wave, flags, subtree or Part()
 

@@ -65,6 +65,15 @@ class Listening(Unequal):
         return replace(super().workload(round, data), receive_only=self.name == "ct-03")
 
 
+@dataclass(frozen=True)
+class Exploding(Unequal):
+    """The model of ct-02 becomes so large that its neighbours would refuse it."""
+
+    def train_locally(self, *arguments: Any) -> Any:
+        result = super().train_locally(*arguments)
+        return replace(result, vector=result.vector * (1e20 if self.name == "ct-02" else 1))
+
+
 def make_run(policy: Any = topologies.Ring(8), **options: Any) -> Toy:
     options = {"rounds": 1, "task": Unequal, "pace": Synchronous(DEADLINE)} | options
     return toy(policy.build(1), exchange=SpanningTree(), **options)
@@ -144,6 +153,18 @@ def test_each_connected_part_gets_its_own_mean(tmp_path: Path) -> None:
 def test_a_twin_that_only_receives_relays(tmp_path: Path) -> None:
     run = make_run(topologies.Line(5), task=Listening)
     assert_one_model(play(run, tmp_path), run.names, average_starts({*run.names} - {"ct-03"}))
+
+
+def test_a_twin_whose_model_has_diverged_relays_and_is_healed(tmp_path: Path) -> None:
+    run = make_run(topologies.Line(5), task=Exploding)
+    assert_one_model(play(run, tmp_path), run.names, average_starts({*run.names} - {"ct-02"}))
+
+
+def test_a_child_whose_sum_is_refused_holds_nobody_for_long(tmp_path: Path) -> None:
+    run = make_run(topologies.Line(5), max_samples={"ct-05": 1})
+    outcome, others = play(run, tmp_path), run.names[:4]
+    assert_one_model(outcome, others, average_starts(others))
+    assert find_end(outcome, others) < (tree.LAST_ATTEMPT + 2) * DEADLINE
 
 
 @pytest.mark.parametrize("dead", ["root", "relay", "leaf"])
@@ -229,7 +250,7 @@ GOOD: dict[str, Any] = {
         ({"cut": MODEL_BYTES + 9}, codes.INVALID_PAYLOAD),
         ({"wave": (0, 8)}, codes.INVALID_PAYLOAD),
         ({"wave": (9, 0)}, codes.INVALID_PAYLOAD),
-        ({"flags": 8}, codes.INVALID_PAYLOAD),
+        ({"flags": 16}, codes.INVALID_PAYLOAD),
         ({"members": b"\x06\x01"}, codes.INVALID_PAYLOAD),
         ({"members": b""}, codes.INVALID_PAYLOAD),
         ({"samples": 26}, codes.INVALID_SAMPLE_COUNT),
