@@ -1,0 +1,110 @@
+"""Test what a tree and the drift correction require, and that every trainer applies the latter."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl import codes
+from p2pftl.errors import ScenarioError
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.protocol.twin import Twin
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.methods import list_unequal_settings
+from p2pftl.scenario.plan import compile_plan
+from p2pftl.scenario.serialize import dump_method
+from tests.scenario.test_methods import write
+
+TREE = {"exchange": "tree"}
+CORRECTED = {"training": {"drift_correction": 0.5}}
+
+
+@pytest.mark.parametrize(
+    ("base", "key", "value"),
+    [
+        (TREE, "pace", "asynchronous"),
+        (TREE, "cloud", "fedavg"),
+        (TREE, "secure_aggregation", {"k": 2}),
+        (TREE, "gate", "watch"),
+        (TREE, "aggregator", "median"),
+        (TREE, "mixing", "uniform"),
+        (TREE, "codec", "int8"),
+        (TREE, "partners", "pairs"),
+        (TREE, "topology", {"use": "one_peer_exponential", "twins": 4}),
+        (TREE, "topology", {"use": "epidemic", "twins": 4, "s": 2}),
+        (TREE, "knowledge", "mutual"),
+        (TREE, "attacks", [{"use": "alie", "twins": ["ct-01"]}]),
+        (CORRECTED, "aggregator", "push_sum"),
+        (CORRECTED, "cloud", "fedadam"),
+        (CORRECTED, "codec", "top_k"),
+        (CORRECTED, "gate", "gain"),
+        (CORRECTED, "knowledge", "scaffold"),
+    ],
+)
+def test_what_would_be_ignored_is_refused(
+    base: dict[str, Any], key: str, value: Any, tmp_path: Path
+) -> None:
+    load_scenario(write(tmp_path, **{key: value}))
+    with pytest.raises(ScenarioError) as raised:
+        load_scenario(write(tmp_path, **base, **{key: value}))
+    assert raised.value.code == codes.CONFLICTING_SETTINGS
+    assert key != "pace" or "training.drift_correction" in str(raised.value)
+
+
+def test_the_correction_comes_and_goes_with_the_method_and_a_difference_is_marked(
+    tmp_path: Path,
+) -> None:
+    exact = load_scenario(write(tmp_path, method="fedavg"), method="gossip_exact")
+    file = write(tmp_path, method="gossip_exact")
+    plain = load_scenario(file, method="fedavg")
+    corrected = load_scenario(file, ["training.drift_correction=0.5"], method="fedavg")
+    assert (exact.training.drift_correction, plain.training.drift_correction) == (0.5, 0.0)
+    [difference] = list_unequal_settings(dump_method(exact), dump_method(plain))
+    assert "drift_correction" in difference
+    assert not list_unequal_settings(dump_method(exact), dump_method(corrected))
+
+
+def test_plan_warns_of_relays_and_claims_no_filter(tmp_path: Path, synthetic_cache: Path) -> None:
+    attacks = [{"use": "sign_flip", "twins": ["ct-01"]}]
+    scenario = load_scenario(write(tmp_path, method="gossip_exact", attacks=attacks))
+    assert scenario.update_filter
+    assert not scenario.filters_updates
+    [note] = compile_plan(scenario).predict_cost()["notes"]
+    assert "relay" in note
+
+
+VOLUMES = {"use": "synthetic_volumes", "patients": 12, "slices": 16, "size": 32}
+TRAINERS: dict[str, dict[str, Any]] = {
+    "sgd": {},
+    "adam": {"training": {"optimizer": "adam", "steps": 3}},
+    "of torch": {"training": {"optimizer": "rmsprop"}},
+    "two phases": {"transfer": "fedrep"},
+    "lda": {"knowledge": "lda"},
+    "dp-sgd": {"privacy": {"epsilon": 8, "randomness": "seed"}, "transfer": "head"},
+    "volumes": {"task": {"use": "segmentation", "dimensions": 3}, "data": VOLUMES},
+}
+
+
+@pytest.mark.parametrize(
+    "trainer", [pytest.param(name, marks=[pytest.mark.slow] * (name != "sgd")) for name in TRAINERS]
+)
+def test_local_training_adds_the_shift(trainer: str, tmp_path: Path, synthetic_cache: Path) -> None:
+    keys = {"method": "gossip_exact"} | TRAINERS[trainer]
+    keys["training"] = keys.get("training", {}) | {"lr": 1e-9, "batch": 2}
+    plan = compile_plan(load_scenario(write(tmp_path, **keys))).prepare_data(lambda done, of: None)
+    twin = plan.make_participant_factory(None)("ct-01")
+    assert isinstance(twin, Twin)
+    layout, start = twin.task.layout, twin.vector
+    data = CurrentData(shift=np.full(layout.size, 0.01, np.float32))
+    result = (twin.privacy or twin.task).train_locally(start, 0, data, None)
+    assert result is not None
+    assert result.is_shifted
+    shared = twin.task.workload(0, data).shared
+    kinds = dict(zip(layout.names, layout.kinds, strict=True))
+    names = [name for name in shared if kinds[name] in ("weight", "norm")]
+    assert names
+    for first, stop in layout.ranges(names):
+        np.testing.assert_allclose((result.vector - start)[first:stop], 0.01, atol=1e-5)
