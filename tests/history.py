@@ -139,5 +139,5 @@ def _symmetric(run: Toy) -> bool:
     )
     rejects = settings.gate is not None and settings.gate.can_reject
     undisturbed = whole_lives and not rejects
-    waits = settings.pace.lockstep and not settings.pace.catch_up
+    waits = settings.pace.lockstep and not settings.pace.catch_up and not settings.exchange
     return waits and not directed and settings.cloud is None and undisturbed

@@ -12,6 +12,7 @@ import numpy as np
 from p2pftl import events
 from p2pftl.protocol.transport.messages import DISHONEST_CODES
 from p2pftl.runner.round_check import RoundCheck
+from p2pftl.strategies.exchanges.tree_sweep import DEADLINES_PER_TWIN
 from p2pftl.world.incidents import CutLink, Partition
 from p2pftl.world.topology import CLOUD
 from tests.fault_simulator.scenario import FaultScenario
@@ -34,6 +35,8 @@ def check_events(outcome: Outcome, scenario: FaultScenario) -> None:
         _find_wrong_sizes,
         _find_false_accusations,
         _find_unreached_rounds,
+        _find_split_trees,
+        _find_stalled_sweeps,
     ]
     for check in checks:
         for problem in check(outcome, scenario):
@@ -123,6 +126,8 @@ def _find_cut_crossings(outcome: Outcome, scenario: FaultScenario) -> Iterator[s
 
 def _find_wrong_sizes(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
     """Find rounds whose size is not that of their messages."""
+    if scenario.toy.settings.exchange:  # it also answers between two rounds
+        return
     sent: dict[str, int] = defaultdict(int)
     for event in outcome.events:
         if isinstance(event, events.MessageSent):
@@ -155,3 +160,31 @@ def _find_unreached_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterato
     for event in outcome.events:
         check(event)
     yield from check.reasons
+
+
+def _find_split_trees(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find twins that end with different models although nothing has kept them from one tree."""
+    toy, link = scenario.toy, scenario.toy.world.default_link
+    if not toy.settings.exchange or scenario.deaths or toy.world.incidents or link.loss:
+        return
+    slowest = max(event.until - event.t for event in outcome.of(events.TrainingStarted))
+    transits = [event.arrives - event.t for event in outcome.of(events.MessageSent)]
+    deadline = toy.settings.pace.closing_time(0.0, all_received=False)
+    is_in_time = slowest + 2 * max(transits, default=0.0) < 0.75 * deadline
+    if is_in_time and len({vector.tobytes() for vector in outcome.vectors.values()}) > 1:
+        yield "a tree without faults ends with different models"
+
+
+def _find_stalled_sweeps(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find a twin that was on, and waited until the limit that only an attacker should reach."""
+    toy = scenario.toy
+    if not toy.settings.exchange:
+        return
+    deadline = toy.settings.pace.closing_time(0.0, all_received=False)
+    limit = DEADLINES_PER_TWIN * len(toy.names) * deadline
+    trained_at: dict[str, float] = {}
+    for event in outcome.events:
+        if isinstance(event, events.TrainingFinished | events.TrainingRejected):
+            trained_at[event.twin] = event.t
+        elif isinstance(event, events.Merged) and event.t == trained_at[event.twin] + limit:
+            yield f"{event.twin} waits in vain in round {event.round}"

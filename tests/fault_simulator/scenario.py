@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.config import CLASSIFICATION_METRICS
+from p2pftl.learning.config import CLASSIFICATION_METRICS, Recipe
 from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
 from p2pftl.rng import make_generator
 from p2pftl.scenario.schema import StopSection
 from p2pftl.strategies.aggregators import AgeWeighted, NeighbourhoodFedAvg, PushSum, WeightedMean
 from p2pftl.strategies.codecs import Dense, Half, Int8, TopK
+from p2pftl.strategies.exchanges.tree import SpanningTree
 from p2pftl.strategies.gates import GainGate, MeasuringGate
 from p2pftl.strategies.keep import ReplaceOwn
 from p2pftl.strategies.mixing import Metropolis, Uniform
@@ -42,7 +43,7 @@ from p2pftl.world.links import Link
 from p2pftl.world.timeline import check_incidents
 from p2pftl.world.topology import CLOUD, Topology
 from p2pftl.world.world import World
-from tests.fault_simulator.task import GoalTask
+from tests.fault_simulator.task import GoalTask, UnequalTask
 from tests.toys import Toy
 
 
@@ -85,6 +86,8 @@ class FaultScenario:
         facts = {
             "topology": f"{world.topology.kind}, {len(settings.everyone)} twins",
             "rounds": settings.rounds,
+            "exchange": settings.exchange,
+            "drift correction": settings.corrected and settings.corrected.drift_correction,
             "aggregator": settings.aggregator,
             "codec": settings.codec,
             "mixing": settings.mixing,
@@ -138,6 +141,7 @@ def draw_scenario(seed: int) -> FaultScenario:
     )
     deaths = int(generator.integers(1, 7)) if generator.random() < 0.4 else 0
     unrevivable = _choose_some(generator, toy.names, 0.1) if deaths else ()
+    toy = _draw_exact(make_generator(seed, "exact"), toy)
     return FaultScenario(
         seed,
         toy,
@@ -147,6 +151,27 @@ def draw_scenario(seed: int) -> FaultScenario:
         frozenset(unrevivable),
         StopSection("loss", 1, 0.5) if make_generator(seed, "stop").random() < 0.15 else None,
     )
+
+
+def _draw_exact(generator: np.random.Generator, toy: Toy) -> Toy:
+    """Give some runs a tree and some a drift correction; the other draws stay as they are."""
+    settings, topology = toy.settings, toy.world.topology
+    is_fixed = topology.static and not topology.directed
+    if is_fixed and not settings.cloud and generator.random() < 0.4:
+        settings = replace(
+            settings,
+            exchange=SpanningTree(),
+            aggregator=WeightedMean(),
+            codec=Dense(),
+            gate=None,
+            mixing=Metropolis(),
+            pace=Synchronous(float(generator.uniform(0.05, 8))),
+            partners=AllNeighbours(),
+            max_samples={name: UnequalTask(name).samples for name in topology.names},
+        )
+    if settings.aggregator == WeightedMean() and generator.random() < 0.5:
+        settings = replace(settings, corrected=Recipe(decay=0.9, drift_correction=0.5))
+    return replace(toy, settings=settings, task=UnequalTask if settings.exchange else toy.task)
 
 
 def _draw_topology(generator: np.random.Generator, seed: int) -> Topology:

@@ -25,6 +25,7 @@ from tests.fault_simulator.mass import sum_mass
 from tests.fault_simulator.merges import MergeLog
 from tests.fault_simulator.scenario import FaultScenario, draw_scenario
 from tests.fault_simulator.swarm import SimulatedProcesses
+from tests.fault_simulator.trees import TreeLog
 from tests.fault_simulator.violation import InvariantViolation
 from tests.toys import Outcome, Toy
 
@@ -52,6 +53,7 @@ class WatchedBuilder:
 
     toy: Toy
     logs: dict[str, MergeLog]
+    trees: TreeLog
 
     @property
     def world(self) -> World:
@@ -64,6 +66,7 @@ class WatchedBuilder:
         peer = self.toy(name)
         if isinstance(peer, Twin):
             self.logs.setdefault(name, MergeLog(peer)).watch(peer)
+            self.trees.watch(peer)
         return peer
 
 
@@ -88,6 +91,7 @@ class Simulation:
         self._generator = make_generator(scenario.seed, "order", order)
         self._deaths = scenario.deaths
         self._logs: dict[str, MergeLog] = {}
+        self._trees = TreeLog()
         self._swarm: SimulatedProcesses
         self._conductor: Conductor
         self._early_stopping: EarlyStopping | None = None
@@ -119,7 +123,7 @@ class Simulation:
         toy = self.scenario.toy
         self._swarm = SimulatedProcesses(self._generator, self._deaths, self.scenario.unrevivable)
         first_steps = self._swarm.start(
-            WatchedBuilder(toy, self._logs),
+            WatchedBuilder(toy, self._logs, self._trees),
             [(name,) for name in checkpoint.files] if checkpoint else self.scenario.processes,
             MemoryStore(Path(), self.scenario.saved_every),
             checkpoint,

@@ -37,14 +37,14 @@ class GoalTask(Pull):
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
     ) -> LocalTrainingResult:
         if self.rate == 0:
-            return LocalTrainingResult(vector, 0.0, self.samples, 1, 1.0)
+            return LocalTrainingResult(vector, 0.0, self.samples, 1, 1.0, is_shifted=True)
         if make_generator(self.seed, "diverge", self.name, round).random() < 0.02:
             raise TrainingDiverged("E700", "the loss is not finite")
         momentum = (optimizer_state or {}).get("momentum", np.zeros(self.layout.size, np.float32))
         momentum = (0.5 * momentum + self.rate * (self.goal - vector)).astype(np.float32)
-        moved = vector + momentum
+        moved = vector + momentum + (0 if data.shift is None else data.shift)
         return LocalTrainingResult(
-            moved, self._loss(moved), self.samples, 1, 1.0, {"momentum": momentum}
+            moved, self._loss(moved), self.samples, 1, 1.0, {"momentum": momentum}, is_shifted=True
         )
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
@@ -52,3 +52,11 @@ class GoalTask(Pull):
 
     def _loss(self, vector: Vector) -> float:
         return float(np.square(self.goal - vector).mean())
+
+
+@dataclass(frozen=True)
+class UnequalTask(GoalTask):
+    """Twin k has 7 + k samples."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "samples", 7 + int(self.name[3:]))

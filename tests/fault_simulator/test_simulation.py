@@ -15,6 +15,7 @@ from p2pftl.protocol.transport.mailbox import Mailbox, SeenMessages
 from p2pftl.simulation.event_queue import EventQueue
 from p2pftl.simulation.lookahead import SafeTimes
 from p2pftl.strategies.aggregators import PushSum, WeightedMean
+from p2pftl.strategies.exchanges import tree
 from p2pftl.world.world import World
 from tests.fault_simulator.__main__ import explain_seed
 from tests.fault_simulator.simulate import check_seed
@@ -82,6 +83,12 @@ BREAKAGES = {
         "__contains__",
         lambda self, number: False,
         "received once|twice|a second update",
+    ),
+    "a tree weights all twins alike": (
+        tree,
+        "combine_parts",
+        lambda parts, is_sum, combine=tree.combine_parts: combine(parts, ~is_sum),
+        "not the mean of ct",
     ),
     "a cut is ignored": (World, "_find_link_failure", lambda *arguments: "", "across a"),
     "nobody waits for a message": (
