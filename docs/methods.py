@@ -2,7 +2,7 @@
 
 python docs/methods.py own [--seeds 20]
 python docs/methods.py attackers [--seeds 10]
-python docs/methods.py faults [--seeds 5] [--out docs/methods.png]
+python docs/methods.py faults [--seeds 5]
 
 All runs are made in this process, which saves each the import of torch.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import io
+import json
 import tempfile
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -31,6 +32,7 @@ from p2pftl.scenario.plan import compile_plan
 
 SCENARIO = Path(__file__).parents[1] / "scenarios" / "real-covid-lda.yaml"
 TEST_TO_TRAIN = 1 / 3
+RESULTS = Path("methods-faults.json")  # so that `faults` can be continued
 
 
 def run(seed: int, **settings: Any) -> Mapping[str, Any]:
@@ -231,8 +233,75 @@ def print_honest_sites(seeds: Sequence[int], soft: int) -> None:
         )
 
 
+# ---------------------------------------------------------------------- absences, a failed server
+
+ROUNDS, ROUND_SECONDS = 15, 4
+TUNING_SEEDS, RATES = (101, 102), (0.003, 0.01, 0.03)
+TRAINED = {"knowledge": None}
+SERVER = {"method": "fedavg", "cloud": {"wait": 4, "deadline": 2}}
+METHODS = {
+    "gossip_lda": {},
+    "gossip_exact": {"method": "gossip_exact", **TRAINED},
+    "plain gossip": {"method": "gossip", **TRAINED},
+    "FedAvg": {**SERVER, **TRAINED},
+    "FedAvg, LDA head": SERVER,
+}
+FAULTS = {"% of twins absent": (0, 15, 30, 50), "% of rounds without server": (0, 33, 67, 100)}
+
+
+def run_with_fault(method: str, seed: int, rate: float, fault: str = "", size: int = 0) -> Any:
+    """Return mean test accuracy and validation loss; every method has rounds of equal length."""
+    incidents = []
+    if size and "absent" in fault:
+        incidents = [{"kind": "absences", "share": size / 100, "length": 8, "until": 1000}]
+    elif size and "cloud" in METHODS[method]:
+        at = (1 - size / 100) * ROUNDS * ROUND_SECONDS
+        incidents = [{"kind": "outage", "twin": "cloud", "at": at}]
+    key = json.dumps([method, seed, rate, incidents])
+    known = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
+    if key not in known:
+        summary = run(
+            seed, rounds=ROUNDS, live={"round_seconds": ROUND_SECONDS}, incidents=incidents,
+            pace={"use": "synchronous", "deadline": ROUND_SECONDS}, evaluate={"every": ROUNDS},
+            training={"optimizer": "adamw", "lr": rate, "schedule": "cosine", "batch": 16,
+                      "steps": 10, "reset_optimizer": False, "seconds_per_sample": 0.005},
+            **METHODS[method],
+        )  # fmt: skip
+        losses = [twin["validation"]["loss"] for twin in summary["twins"].values()]
+        known[key] = summary["mean"]["accuracy"], np.mean([x for x in losses if x is not None])
+        RESULTS.write_text(json.dumps(known))
+    return known[key]
+
+
+def draw_faults(seeds: Sequence[int]) -> None:
+    """Print the accuracy on all sites over the size of each fault, and draw docs/methods.png."""
+    from studies import CURVES_HEIGHT, save_picture
+
+    from p2pftl.comparison.output import charts
+
+    rates = dict.fromkeys(METHODS, RATES[0])
+    for method in (name for name, keys in METHODS.items() if "knowledge" in keys):
+        losses = [np.mean([run_with_fault(method, s, r)[1] for s in TUNING_SEEDS]) for r in RATES]
+        rates[method] = RATES[np.argmin(losses)]
+    panels = []
+    for fault, sizes in FAULTS.items():
+        bands = []
+        for method, rate in rates.items():
+            found = [[run_with_fault(method, s, rate, fault, x)[0] for s in seeds] for x in sizes]
+            changes = (format_interval(np.subtract(each, found[0]), "+") for each in found[1:])
+            print_row(fault, method, rate, format_interval(found[0]), *changes)
+            means = np.mean(found, 1).tolist()
+            bands.append(charts.CurveBand(method, tuple(zip(sizes, *[means] * 3, strict=True))))
+        panels.append(charts.draw_learning_curves("Accuracy", fault, list(enumerate(bands)), 380))
+    save_picture(panels, list(METHODS), CURVES_HEIGHT, Path(__file__).with_suffix(".png"), 805)
+
+
 def main() -> None:
-    studies = {"own": (print_own_site, 20), "attackers": (print_attackers, 10)}
+    studies = {
+        "own": (print_own_site, 20),
+        "attackers": (print_attackers, 10),
+        "faults": (draw_faults, 5),
+    }
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("study", choices=studies)
     parser.add_argument("--seeds", type=int)
