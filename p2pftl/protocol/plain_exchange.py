@@ -19,9 +19,9 @@ from p2pftl.protocol.merging import (
     start_merge_trial,
 )
 from p2pftl.protocol.messaging import choose_cloud_model, weight_updates
-from p2pftl.protocol.public_copies import PublicCopies
 from p2pftl.protocol.security.update_filter import discount_refused
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
+from p2pftl.protocol.transport.public_copies import PublicCopies
 from p2pftl.protocol.twin import NO_PAYLOAD, Twin
 from p2pftl.protocol.twin_parts import Exchange
 from p2pftl.strategies.gates import MergeTrial, filter_updates
