@@ -1,10 +1,9 @@
 # A p2pftl scenario for your own data. See what it would do:  p2pftl plan $name.yaml
 # Run it:  p2pftl run $name.yaml     Change a key for one run:  p2pftl run $name.yaml --set rounds=10
-# Compare methods:  p2pftl compare $name.yaml --methods gossip,fedavg,local,pooled
+# Compare methods:  p2pftl compare $name.yaml --methods $method,fedavg,local,pooled
 name: $name
 seed: 7       # the same seed gives the same result
-rounds: $rounds    # in each round, every twin trains locally, sends its model and merges those it receives
-method: gossip    # no server; also fedavg, clustered, local, pooled ...
+rounds: $rounds    # in each round, every twin learns from its own images, then from the other twins
 
 topology: {use: ring, twins: $twins}    # one twin per site; also complete, star, grid, file ...
 

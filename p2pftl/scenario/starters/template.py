@@ -49,6 +49,7 @@ _PATIENTS_NOTE = (
     " in data.manifest, or at least set data.block"
 )
 _SEGMENTATION = """\
+method: gossip_exact    # the mean of FedAvg, without a server; also gossip, fedavg, local, pooled
 task: {use: segmentation, dimensions: 3, balance: 0.5}    # a 3-D U-Net; dimensions: 2 for slices
 training: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 10, reset_optimizer: false}
 evaluate: {every: 10}   # rounds between tests, which take long on volumes"""
@@ -172,7 +173,8 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path) -> str:
     is_segmented = data.use == "volumes"
     return Template(_read_template("starter_data.yaml")).substitute(
         name=path.stem,
-        rounds=20 if is_segmented else 5,
+        rounds=20 if is_segmented else 3,
+        method="gossip_exact" if is_segmented else "gossip_lda",
         twins=twins,
         data="\n".join(lines),
         learning=_SEGMENTATION if is_segmented else _render_classifier(data),
