@@ -61,8 +61,8 @@ def print_row(*cells: object) -> None:
 
 def print_own_site(seeds: Sequence[int]) -> None:
     """Print accuracy at each site itself, against local training with the same head and prior."""
-    for alpha in (0.5, 0.1):
-        split = {"data": {"split": {"alpha": alpha}}}
+    for alpha, least in ((0.5, 3), (0.1, 2)):  # at 0.1 no draw gives each site three blocks
+        split = {"data": {"split": {"alpha": alpha, "min_patients": least}}}
         pooled = [run(seed, **split) for seed in seeds]
         local = [run(seed, method="local", **split) for seed in seeds]
         plain = [run(seed, method="local", exchange=None, **split) for seed in seeds]

@@ -67,6 +67,7 @@ def complete_cards(
     """Return the cards of `describe_models` with the run's privacy and suspects so far."""
     guarantee, suspects = describe_guarantee(state), abbreviate_names(state.suspicion.suspects)
     doubts = [f"suspected attackers in its run: {suspects}"] if suspects else []
+    doubts += state.records.list_findings()
     return {
         twin: {**card, **guarantee, "caveats": card["caveats"] + doubts}
         for twin, card in cards.items()

@@ -235,3 +235,28 @@ def test_a_stopped_node_continues_with_more_patients_and_damaged_events(tmp_path
         json.loads((run / "summary.json").read_text())["sites"]["twins"]["ct-01"]["test_images"]
         == tested
     )
+
+
+def test_a_site_below_its_least_number_of_patients_publishes_no_record(tmp_path: Path) -> None:
+    for number in (1, 2, 3):
+        write_pictures(tmp_path / f"north/ct{number}", number)
+    for file in sorted((tmp_path / "north/ct2").glob("*/*.png"))[::2]:
+        file.unlink()
+    least = len([*(tmp_path / "north/ct2").glob("*/*.png")])
+    twins = [f"--twin=ct-0{number}=ct{number}" for number in (1, 2, 3)]
+    url = f"--url=https://127.0.0.1:{find_free_port()}"
+    assert p2pftl(tmp_path / "north", "site", "init", "north", url, *twins).exit_code == 0
+    settings = tmp_path / "north/site/site.yaml"
+    settings.write_text(settings.read_text().replace("min_patients: 1 ", f"min_patients: {least} "))
+    fingerprint = read_fingerprint(federate(tmp_path, sites="north", method="gossip_lda"))
+    options = ("--site=north/site", "--executor=local", "--accept", fingerprint)
+    result = p2pftl(tmp_path, "run", "lung.federation", *options)
+    assert result.exit_code == 0, result.output
+    assert "embeddings" in result.output  # in what the operator agrees to
+    (file,) = tmp_path.glob("north/site/lung-*/summary.json")
+    summary = json.loads(file.read_text())
+    assert len({twin["head"] for twin in summary["records"].values()}) == 1
+    assert [(twin["used"], twin["silent"]) for twin in summary["records"].values()] == [
+        (2, ["ct-02"])
+    ] * 3
+    assert summary["own_prior"]["without"]["accuracy"] == pytest.approx(summary["mean"]["accuracy"])

@@ -64,6 +64,10 @@ class Records:
 
     suspects: Literal["name", "drop"] = "name"
 
+    filters_updates: ClassVar[bool] = False
+    under_attack: ClassVar[str] = (
+        "impossible records are excluded; suspects are left out only with exchange.suspects: drop"
+    )
     disclosure: ClassVar[str] = "every member gets this site's own statistics, not only a sum"
     requires: ClassVar[tuple[Requires, ...]] = (
         Requires(

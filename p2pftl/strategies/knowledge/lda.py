@@ -133,7 +133,9 @@ class LdaHead(StatisticsHead):
     def extend_task(
         self, task: ClassificationTask, layout: ParameterLayout, setup: TwinSetup
     ) -> LdaTask:
-        return LdaTask(task, self, layout, is_normalised=setup.data.model.embedding == "all")
+        spec = setup.data.model  # a volume's embedding holds maxima over its slices
+        is_normalised = spec.embedding == "all" and not spec.volume_slices
+        return LdaTask(task, self, layout, is_normalised=is_normalised)
 
 
 P = TypeVar("P", bound=StatisticsHead)

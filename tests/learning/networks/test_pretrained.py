@@ -63,6 +63,15 @@ def test_the_last_embedding_is_that_of_timm(tmp_path: Path, architecture: str) -
     assert_close(embed(hub.pin_folder(tmp_path / "m", embedding="last")), scale(expected))
 
 
+def test_fewer_levels_are_the_start_of_the_whole_embedding(tmp_path: Path) -> None:
+    hub.save_timm_model(tmp_path / "m")
+    spec = hub.pin_folder(tmp_path / "m")
+    whole, first = embed(spec), embed(replace(spec, levels=2))
+    assert 0 < first.shape[1] < whole.shape[1]
+    assert_close(first, whole[:, : first.shape[1]])
+    assert refusal(replace(spec, levels=99)).where == "model.levels"
+
+
 def test_the_head_sees_the_stem_and_every_stage_of_a_resnet(tmp_path: Path) -> None:
     plain = hub.save_timm_model(tmp_path / "m")
     stem, *stages = plain.forward_intermediates(normalise(IMAGES), intermediates_only=True)
