@@ -108,7 +108,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         for which in chosen.series:
             counts = [
-                twins for twins in chosen.twins if which == "frozen" or twins <= chosen.max_patients
+                twins for twins in chosen.twins if which == "frozen" or twins <= chosen.most
             ]
             rows += series(which, counts, chosen.rounds, Path(name))
     for row in rows:
