@@ -19,6 +19,7 @@ from p2pftl.events import Event, MessageSent, RoundDone, RunFinished, RunPlanned
 from p2pftl.results.record import EVENTS_FILE, read_events
 
 GIGABYTE = 1e9
+RUN_FOLDER = "run"
 TIMED, SIZED = 0.5, 1.0  # seconds between samples of processor time, and of memory
 
 
@@ -33,6 +34,7 @@ class Measured:
         cpu_share: processor use of the whole process tree over the cores, from the first local
             training to the last event of training
         actors_share: that of the actors alone
+        cpu_s: processor time of the whole process tree, up to its last sample
     """
 
     round_s: list[float]
@@ -47,6 +49,7 @@ class Measured:
     bytes_ideal: int = 0
     messages: int = 0
     digest: str = ""
+    cpu_s: float = math.nan
 
 
 def p2pftl(
@@ -56,18 +59,27 @@ def p2pftl(
     memory: bool = False,
     terminal: bool = False,
     cores: int = 2,
+    keep: bool = False,
+    cache: Path | None = None,
 ) -> Measured:
-    """Run `scenario` with the command a user would type, and remove its run folder."""
-    file, out = folder / "bench.yaml", folder / "run"
+    """Run `scenario` with the command a user would type.
+
+    Args:
+        keep: leave the run in `folder / RUN_FOLDER`
+        cache: folder for decoded images and features, instead of the user's
+    """
+    file, out = folder / "bench.yaml", folder / RUN_FOLDER
     shutil.rmtree(out, ignore_errors=True)
     file.write_text(yaml.safe_dump(scenario, sort_keys=False))
     command = [sys.executable, "-m", "p2pftl", "run", str(file), "--out", str(out), *options]
+    environment: dict[str, Any] = {"P2PFTL_CACHE": str(cache)} if cache else {}
     seen = watch(
         command,
         awaited=out / EVENTS_FILE,
         memory=memory,
         terminal=terminal,
         every=SIZED if memory else TIMED,
+        **environment,
     )
     measured = _told(
         seen,
@@ -75,7 +87,8 @@ def p2pftl(
         cores,
         json.loads((out / "summary.json").read_text()),
     )
-    shutil.rmtree(out)
+    if not keep:
+        shutil.rmtree(out)
     return measured
 
 
@@ -133,6 +146,7 @@ def _told(
         bytes_ideal=4 * plan.facts["model"]["shared"] * messages,
         messages=messages,
         digest=summary["digest"],
+        cpu_s=seen.cpu(seen.started, seen.ended),
     )
 
 

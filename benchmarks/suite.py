@@ -79,7 +79,12 @@ FULL = Size(
     repeat=3,
     barrier=[8, 16],
     barrier_rounds=20,
-    scale={"M1": [8, 64, 256], "frozen": [8, 64, 256, 1000]},
+    scale={
+        "M1": [8, 64, 256],
+        "frozen": [8, 64, 256, 1000],
+        "tree": [100, 1000],
+        "records": [16, 50, 100],
+    },
     scale_rounds=10,
     memory=True,
     others=True,

@@ -116,6 +116,24 @@ def scale_table(rows: Sequence[Row]) -> str:
     )
 
 
+def head_table(rows: Sequence[Row]) -> str:
+    """Return what it costs until all twins have the pooled head."""
+    digits = {"total_s": 0, "cpu_s": 0, "memory_gb": 1, "sent_gb": 2, "virtual_s": 1}
+    lines = [
+        [
+            row["series"],
+            row["twins"],
+            row["executor"],
+            *(_one(row, key, count) for key, count in digits.items()),
+            f"{row['off_pooled']:.0e}",
+        ]
+        for row in rows
+        if row.get("bench") == "head"
+    ]
+    head = ["in all s", "CPU s", "memory GB", "sent GB", "virtual s", "off pooled"]
+    return _table(["series", "N", "executor", *head], lines)
+
+
 def start_table(rows: Sequence[Row]) -> str:
     """What a person at a terminal waits for."""
     lines = [
@@ -203,6 +221,7 @@ TABLES: dict[str, Callable[[Sequence[Row]], str]] = {
     "bytes": bytes_table,
     "barrier": barrier_table,
     "scale": scale_table,
+    "head": head_table,
     "peers": peers_table,
     **{
         name: others_table(name)

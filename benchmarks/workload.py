@@ -26,6 +26,7 @@ class Workload:
         model: key of MODELS
         images: training images per twin, and test images common to all
         side: pixels
+        signal: grey levels by which one class is brighter than the other; 0 for pure noise
     """
 
     model: str = "M1"
@@ -34,6 +35,7 @@ class Workload:
     images: int = 256
     side: int = 64
     batch: int = 32
+    signal: int = 0
 
 
 def write_noise(path: Path, work: Workload) -> None:
@@ -43,8 +45,10 @@ def write_noise(path: Path, work: Workload) -> None:
     draws = np.random.default_rng(1)
     arrays: dict[str, Any] = {}
     for part, count in {"train": work.twins * (work.images + 1), "test": work.images}.items():
-        arrays[f"{part}_images"] = draws.integers(0, 256, (count, work.side, work.side), np.uint8)
-        arrays[f"{part}_labels"] = np.arange(count).reshape(-1, 1) % CLASSES
+        labels = np.arange(count).reshape(-1, 1) % CLASSES
+        images = draws.integers(0, 256 - work.signal, (count, work.side, work.side), np.uint8)
+        images += (work.signal * labels[..., None]).astype(np.uint8)
+        arrays |= {f"{part}_images": images, f"{part}_labels": labels}
     np.savez(path, **arrays)
 
 

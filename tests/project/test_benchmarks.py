@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 import benchmarks
-from benchmarks import compare, features, floor, precision, pretrained, segmentation, table
+from benchmarks import compare, features, floor, precision, pretrained, scale, segmentation, table
 from benchmarks.nets import build, shared_state
 from benchmarks.results import environment
 from benchmarks.watch import watch
@@ -239,6 +239,19 @@ def test_floor_and_p2pftl_do_the_same_arithmetic(tmp_path: Path) -> None:
 def test_features_are_measured_both_ways_with_equal_models(backbone: str) -> None:
     rows = features.measure(backbone, twins=2, images=4, rounds=1)  # asserts it itself
     assert [row["features"] for row in rows] == ["recomputed", "kept", "kept against recomputed"]
+
+
+def test_heads_count_only_if_all_are_there_equal_and_pooled() -> None:
+    head = np.array([1.0, -2.0], np.float32)
+    assert scale.check_heads([head, head], 2, head * 1.0001) == pytest.approx(1e-4, rel=0.01)
+    for heads, pooled in (
+        ([head], head),
+        ([head, np.nextafter(head, 2 * head)], head),
+        ([head, head], head * 1.01),
+        ([head * np.nan] * 2, head),
+    ):
+        with pytest.raises(RuntimeError):
+            scale.check_heads(heads, 2, pooled)
 
 
 def test_a_fit_to_volumes_is_measured_beside_a_plain_loop() -> None:
