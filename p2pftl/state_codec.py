@@ -1,14 +1,15 @@
 """Serialise states without pickle: plain values, numpy arrays and listed dataclasses.
 
 Format: magic, CRC-32 of everything after it (u32), schema (u8), length of the header (u32), header
-(msgpack), raw arrays. An array that occurs several times is stored once.
+(msgpack), raw arrays. An array that occurs several times is stored once, and so are equal views of
+the same memory.
 """
 
 from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import IntEnum
 from functools import partial, reduce
@@ -176,12 +177,15 @@ class _ArrayWriter:
     def __init__(self) -> None:
         self.pieces: list[memoryview] = []
         self._size = 0
-        # The arrays are kept so that no other one gets the id of one that was stored.
-        self._stored: dict[int, tuple[Any, dict[str, Any]]] = {}
+        # The arrays are kept so that no other one gets the address of one that was stored.
+        self._stored: dict[Hashable, tuple[Any, dict[str, Any]]] = {}
 
     def add(self, array: npt.NDArray[Any] | np.generic) -> dict[str, Any]:
         """Store an array and return where it is."""
-        if id(array) not in self._stored:
+        key: Hashable = id(array)
+        if isinstance(array, np.ndarray):  # the twins of a process each have a view of a message
+            key = array.ctypes.data, array.shape, array.strides, array.dtype
+        if key not in self._stored:
             raw = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
             first, stop = _find_nonzero_bytes(raw)
             place = {
@@ -192,10 +196,10 @@ class _ArrayWriter:
                 "at": self._size,
                 "bytes": stop - first,
             }
-            self._stored[id(array)] = (array, place)
+            self._stored[key] = (array, place)
             self.pieces.append(raw[first:stop].data)
             self._size += stop - first
-        return self._stored[id(array)][1]
+        return self._stored[key][1]
 
 
 class _ArrayReader:

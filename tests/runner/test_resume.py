@@ -271,6 +271,16 @@ def test_what_would_change_the_past_is_refused_and_nothing_is_lost(
     assert {path: path.stat().st_mtime_ns for path in short_run.folder.rglob("*")} == before
 
 
+def test_equal_views_of_one_array_are_saved_once_and_other_views_as_they_are() -> None:
+    whole = np.arange(1, 10_001, dtype=np.float32).reshape(100, 100)
+    same = [whole.view() for _ in range(10)]
+    assert sum(map(len, pack_state(same))) < 1.1 * whole.nbytes
+    views = [*same, whole.T, whole[:50], whole[50:], whole.view(np.int32), whole.ravel()]
+    loaded = state_codec.unpack_state(state_codec.join_pieces(pack_state(views)))
+    for before, after in zip(views, loaded, strict=True):
+        np.testing.assert_array_equal(after, before, strict=True)
+
+
 def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path: Path) -> None:
     history = CheckpointHistory(tmp_path)
     for number in (1, 2):
