@@ -347,7 +347,8 @@ class ExchangePolicy(Protocol):
     It replaces the merge of the neighbours' models by a protocol with messages of its own.
 
     Optional attributes: `filters_updates = False` says that `update_filter` has no effect on it;
-    `under_attack` is a note that `plan` shows if the scenario has attacks.
+    `under_attack` is a note that `plan` shows if the scenario has attacks; `is_exact_mean = True`
+    says that each round ends with the mean of all twins that are present.
     """
 
     def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:

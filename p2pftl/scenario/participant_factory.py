@@ -248,6 +248,7 @@ class ParticipantFactory:
     def build_task(self, name: str, cohorts: Mapping[str, Any]) -> Task:
         """Return what a twin learns from its cohorts, by split. Needs torch."""
         scenario = self.scenario
+        is_exact = getattr(scenario.exchange, "is_exact_mean", False)
         setup = TwinSetup(
             name=name,
             data=DataShape(self.class_names, self.source.size, scenario.model, scenario.trainable),
@@ -266,6 +267,7 @@ class ParticipantFactory:
             feature_cache=scenario.feature_cache,
             extra_metrics=scenario.extra_metrics,
             own_test_rows=self._find_own_test_rows(name) if "own_test" in cohorts else (),
+            exact_rounds=self.settings.rounds - self.settings.fine_tune if is_exact else 0,
         )
         return scenario.task.build_task(setup)
 

@@ -88,6 +88,7 @@ class TwinSetup:
         knowledge: how it learns from received models, None for no distillation
         feature_cache: storage for the outputs of frozen layers
         own_test_rows: rows of the cohort "test" that make up "own_test", in its order
+        exact_rounds: number of rounds, from the first, that end with the mean of all twins present
     """
 
     name: str
@@ -107,6 +108,7 @@ class TwinSetup:
     feature_cache: FeatureCache = field(default_factory=FeatureCache)
     extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
     own_test_rows: tuple[int, ...] = ()
+    exact_rounds: int = 0
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from safetensors.numpy import load
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError
@@ -16,6 +17,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import list_unequal_settings
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_method
+from tests.runs import here
 from tests.scenario.test_methods import write
 
 TREE = {"exchange": "tree"}
@@ -74,6 +76,23 @@ def test_plan_warns_of_relays_and_claims_no_filter(tmp_path: Path, synthetic_cac
     assert not scenario.filters_updates
     [note] = compile_plan(scenario).predict_cost()["notes"]
     assert "relay" in note
+
+
+@pytest.mark.slow
+def test_the_lda_head_is_the_pooled_one_once_an_absent_twin_is_back(
+    tmp_path: Path, synthetic_cache: Path
+) -> None:
+    keys: dict[str, Any] = {"transfer": "head", "knowledge": "lda", "rounds": 1}
+    pooled = here(write(tmp_path, method="pooled", **keys), out=tmp_path / "pooled")
+    outage = {"kind": "outage", "twin": "ct-02", "at": 0, "until": 3}
+    keys |= {"rounds": 12, "fine_tune": 1, "incidents": [outage]}
+    keys["pace"] = {"use": "synchronous", "deadline": 2}
+    ran = here(write(tmp_path, method="gossip_exact", **keys), out=tmp_path / "tree")
+    expected = load(pooled.models["pool.safetensors"])
+    for number in range(1, 5):
+        model = load(ran.models[f"ct-0{number}.safetensors"])
+        for name, tensor in expected.items():
+            np.testing.assert_allclose(model[name], tensor, atol=1e-2 * np.abs(tensor).max())
 
 
 VOLUMES = {"use": "synthetic_volumes", "patients": 12, "slices": 16, "size": 32}

@@ -252,6 +252,7 @@ class SpanningTree:
             "use another attack, or method: gossip",
         ),
     )
+    is_exact_mean: ClassVar[bool] = True
     filters_updates: ClassVar[bool] = False
     under_attack: ClassVar[str] = (
         "nothing protects a tree: no update filter acts, and a relay can forge the mean of all"

@@ -135,7 +135,9 @@ class LdaHead(StatisticsHead):
     ) -> LdaTask:
         spec = setup.data.model  # a volume's embedding holds maxima over its slices
         is_normalised = spec.embedding == "all" and not spec.volume_slices
-        return LdaTask(task, self, layout, is_normalised=is_normalised)
+        return LdaTask(
+            task, self, layout, is_normalised=is_normalised, exact_rounds=setup.exact_rounds
+        )
 
 
 P = TypeVar("P", bound=StatisticsHead)
@@ -181,9 +183,11 @@ class LdaTask(StatisticsTask[LdaHead]):
 
     Attributes:
         is_normalised: whether the network scales each embedding to a mean square of 1
+        exact_rounds: see `TwinSetup`
     """
 
     is_normalised: bool = field(default=False, kw_only=True)
+    exact_rounds: int = field(default=0, kw_only=True)
     _frozen_statistics: list[tuple[Cohort, Vector]] = field(default_factory=list, init=False)
 
     def train_locally(
@@ -196,8 +200,10 @@ class LdaTask(StatisticsTask[LdaHead]):
     ) -> LocalTrainingResult:
         """Replace the merged statistics by the twin's own if these have changed.
 
-        Statistics of frozen features are thus averaged until all twins agree. `teachers` are
-        ignored. While a twin adapts to a changed scanner, its statistics stay as they are.
+        Statistics of frozen features are thus averaged until all twins agree. An exact mean is
+        taken anew in each round, since a twin that was absent from the first would else never be
+        in it. While a twin adapts to a changed scanner, its statistics stay as they are.
+        `teachers` are ignored.
 
         Raises:
             TrainingDiverged: E340
@@ -209,7 +215,8 @@ class LdaTask(StatisticsTask[LdaHead]):
             return replace(result, vector=np.concatenate((model, own)))
         own = self.compute_frozen_statistics(vector, round, data)
         state = {"statistics": zlib.crc32(own.data)}
-        if state["statistics"] != (optimizer_state or {}).get("statistics"):
+        has_changed = state["statistics"] != (optimizer_state or {}).get("statistics")
+        if has_changed or round < self.exact_rounds:
             vector = np.concatenate((self.split_vector(vector)[0], own))
         loss = float(self.score(vector, "train", data, round)["loss"])
         return LocalTrainingResult(vector, loss, 0, 0, 0.0, state)
