@@ -1,5 +1,5 @@
 # Eight CT-scanner twins learn to tell ground-glass opacity from normal lung, each from its own few studies.
-# A cloud helps at first and goes down for good half-way, one twin is away, one link is slow. `make run` runs this.
+# There is no server; one twin is away for a while, and one link is slow. `make run` runs this.
 name: quickstart
 seed: 7
 rounds: 12
@@ -12,9 +12,8 @@ model: {backbone: compact}
 # Adam: with SGD (lr 0.1 or 0.03) the twins stay near guessing for many rounds with some seeds
 training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 
-method: hybrid               # gossip plus a FedAvg server; try --method gossip, fedavg or local
+method: gossip_exact         # the mean of FedAvg, over a tree that the twins build; try --method gossip, fedavg or local
 pace: {use: synchronous, deadline: 3}
-cloud: {every: 3, wait: 6, deadline: 4}
 
 twins:                       # scanners differ: vendor, reconstruction kernel, dose, slice, calibration, computer
   ct-01: {vendor: SIEMENS, kernel: standard}
@@ -29,7 +28,6 @@ twins:                       # scanners differ: vendor, reconstruction kernel, d
 device: {}                   # behind each twin a simulated scanner: phantom every morning, tube, service; here a single day
 
 incidents:
-  - {kind: outage, twin: cloud, at: 20}
   - {kind: outage, twin: ct-05, at: 5, until: 9}
   - {kind: slow_link, link: [ct-01, ct-02], at: 3, until: 15, factor: 10}
 

@@ -97,4 +97,4 @@ def test_the_quickstart_is_the_run_the_readme_tells_of() -> None:
     kinds = {(row["kind"], row["twins"][0]) for row in plan.world.timeline()}
     assert len(plan.topology.names) == 8
     assert plan.scenario.local_baseline
-    assert {("outage", "cloud"), ("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds
+    assert {("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds

@@ -4,7 +4,7 @@
 name: NAME
 seed: 7                       # seed of all random numbers: the same seed gives the same result
 rounds: 10                    # in each round, every twin trains, sends its model and merges others
-method: gossip                # no server; also fedavg, fedprox, scaffold, clustered, hybrid, local, pooled
+method: gossip                # no server; also gossip_exact, gossip_robust, fedavg, fedprox, scaffold, clustered, hybrid, local, pooled
 
 topology: {use: ring, twins: 8}           # the twins are ct-01 to ct-08; also complete, star, grid, regular, clusters, file ...
 

@@ -10,6 +10,6 @@ method: gossip_lda
 # training: {optimizer: adamw, lr: 0.001, schedule: cosine, batch: $batch, steps: 5, reset_optimizer: false}
 
 # To train a small network from scratch, with no download, set rounds: 20$small_images and replace model and method by:
-# method: gossip_exact
+# method: gossip
 # model: compact
 # training: {optimizer: adam, $from_scratch}
