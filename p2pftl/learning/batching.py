@@ -44,7 +44,7 @@ def spread_shift(
         count = sum(1 for _ in iterate_batches(n, recipe, phase)) if n else 0
         for start, stop in layout.ranges(phase.trained):
             steps[start:stop] += count
-    return shift[: layout.size] / np.maximum(steps, np.float32(1))
+    return np.divide(shift[: layout.size], steps, out=steps, where=steps > 0)
 
 
 def split_into_batches(n: int, batch: int) -> list[slice]:

@@ -113,7 +113,7 @@ def measure_depths(graph: Graph) -> dict[str, int]:
     """
 
     def find_farthest(start: str) -> str:
-        hops = nx.single_source_shortest_path_length(graph, start)
+        hops: dict[str, int] = nx.single_source_shortest_path_length(graph, start)
         return max(hops, key=lambda name: (hops[name], name))
 
     depths: dict[str, int] = {}
