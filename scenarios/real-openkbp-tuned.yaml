@@ -24,6 +24,8 @@ evaluate: {every: 30}
 variants:                          # the scenario itself is gossip on the ring
   complete: {topology: {use: complete, names: *sites}}
   fedavg: {method: fedavg}
+  exact: {method: gossip_exact}
+  fedavg-corrected: {method: fedavg, training: {drift_correction: 0.5}}
   local: {method: local}
 
 tune:

@@ -93,6 +93,11 @@ SKIPPED = {
     "p2pftl compare scenarios/real-openkbp.yaml --bounds": (
         "takes half an hour and needs data that are not in the repository"
     ),
+    "p2pftl compare scenarios/real-openkbp-tuned.yaml --baseline fedavg --set tune=null"
+    " --set training.lr=0.03": "takes twenty minutes and needs data that are not in the repository",
+    "p2pftl compare scenarios/real-pneumonia.yaml --baseline fedavg": (
+        "takes twenty minutes and needs data that are not in the repository"
+    ),
     "p2pftl compare scenarios/real-openkbp-tuned.yaml --baseline fedavg": (
         "takes twenty minutes and needs data that are not in the repository"
     ),
