@@ -15,7 +15,7 @@ from p2pftl.protocol.transport.mailbox import Mailbox, SeenMessages
 from p2pftl.simulation.event_queue import EventQueue
 from p2pftl.simulation.lookahead import SafeTimes
 from p2pftl.strategies.aggregators import PushSum, WeightedMean
-from p2pftl.strategies.exchanges import tree
+from p2pftl.strategies.exchanges import tree_parts as tree
 from p2pftl.world.world import World
 from tests.fault_simulator.__main__ import explain_seed
 from tests.fault_simulator.simulate import check_seed

@@ -33,8 +33,8 @@ from p2pftl.protocol.transport.mailbox import ReceivedUpdate
 from p2pftl.protocol.transport.value_checks import MAX_VALUE
 from p2pftl.protocol.twin import Twin
 from p2pftl.protocol.twin_parts import Exchange
-from p2pftl.strategies.exchanges import tree
-from p2pftl.strategies.exchanges.tree import NO_WAVE, Letter, Note, Part, Wave
+from p2pftl.strategies.exchanges import tree_parts as tree
+from p2pftl.strategies.exchanges.tree_parts import NO_WAVE, Letter, Note, Part, Wave
 from p2pftl.strategies.server.similarity import mask_kinds
 
 BEATS_PER_DEADLINE = 4

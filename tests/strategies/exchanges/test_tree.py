@@ -19,8 +19,9 @@ from p2pftl.protocol.cloud_interfaces import Upload
 from p2pftl.protocol.messaging import RoundState, draft_message_header
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.protocol.twin import Twin
-from p2pftl.strategies.exchanges import tree
-from p2pftl.strategies.exchanges.tree import Part, SpanningTree
+from p2pftl.strategies.exchanges import tree_parts as tree
+from p2pftl.strategies.exchanges.tree import SpanningTree
+from p2pftl.strategies.exchanges.tree_parts import Part
 from p2pftl.strategies.pace import Synchronous
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.strategies.server.fedavg import average_uploads
