@@ -246,6 +246,13 @@ METHODS = {
     "FedAvg": {**SERVER, **TRAINED},
     "FedAvg, LDA head": SERVER,
 }
+STYLES = (
+    {"color": "#0072b2", "marker": "o", "linewidth": 3},
+    {"color": "#009e73", "marker": "o", "linewidth": 3},
+    {"color": "#777777", "marker": "o", "markersize": 4},
+    {"color": "#d55e00", "marker": "x", "linestyle": "--"},
+    {"color": "#e69f00", "marker": "x", "linestyle": "--"},
+)
 FAULTS = {"% of twins absent": (0, 15, 30, 50), "% of rounds without server": (0, 33, 67, 100)}
 
 
@@ -275,25 +282,26 @@ def run_with_fault(method: str, seed: int, rate: float, fault: str = "", size: i
 
 def draw_faults(seeds: Sequence[int]) -> None:
     """Print the accuracy on all sites over the size of each fault, and draw docs/methods.png."""
-    from studies import CURVES_HEIGHT, save_picture
-
-    from p2pftl.comparison.output import charts
+    from matplotlib.figure import Figure
 
     rates = dict.fromkeys(METHODS, RATES[0])
     for method in (name for name, keys in METHODS.items() if "knowledge" in keys):
         losses = [np.mean([run_with_fault(method, s, r)[1] for s in TUNING_SEEDS]) for r in RATES]
         rates[method] = RATES[np.argmin(losses)]
-    panels = []
-    for fault, sizes in FAULTS.items():
-        bands = []
-        for method, rate in rates.items():
+    figure = Figure(figsize=(9, 3.3), layout="constrained")
+    panels = figure.subplots(1, 2, sharey=True)
+    for panel, (fault, sizes) in zip(panels, FAULTS.items(), strict=True):
+        for (method, rate), style in zip(rates.items(), STYLES, strict=True):
             found = [[run_with_fault(method, s, rate, fault, x)[0] for s in seeds] for x in sizes]
             changes = (format_interval(np.subtract(each, found[0]), "+") for each in found[1:])
             print_row(fault, method, rate, format_interval(found[0]), *changes)
-            means = np.mean(found, 1).tolist()
-            bands.append(charts.CurveBand(method, tuple(zip(sizes, *[means] * 3, strict=True))))
-        panels.append(charts.draw_learning_curves("Accuracy", fault, list(enumerate(bands)), 380))
-    save_picture(panels, list(METHODS), CURVES_HEIGHT, Path(__file__).with_suffix(".png"), 805)
+            panel.plot(sizes, 100 * np.mean(found, 1), label=method, **style)
+        panel.set(xlabel=fault, xticks=sizes, ylim=(50, 90))
+        panel.grid(axis="y", alpha=0.3)
+        panel.spines[["top", "right"]].set_visible(False)
+    panels[0].set_ylabel("test accuracy on all sites, %")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside right center", frameon=False)
+    figure.savefig(Path(__file__).with_suffix(".png"), dpi=120)
 
 
 def main() -> None:

@@ -129,9 +129,7 @@ def draw_faults(folder: Path, _: Sequence[str]) -> tuple[list[str], list[str], i
     return panels, list(curves), CURVES_HEIGHT
 
 
-def save_picture(
-    panels: Sequence[str], legend: Sequence[str], height: int, out: Path, width: int = WIDTH
-) -> None:
+def save_picture(panels: Sequence[str], legend: Sequence[str], height: int, out: Path) -> None:
     """Photograph SVG panels side by side, below their legend."""
     style = files("p2pftl.report").joinpath("report.css").read_text(encoding="utf-8")
     key = charts.draw_legend({name: index for index, name in enumerate(legend)}) if legend else ""
@@ -143,7 +141,7 @@ def save_picture(
             f'{key}<div style="display:flex;gap:15px">{figures}</div>',
             encoding="utf-8",
         )
-        photograph(page, out, (width, height))
+        photograph(page, out, (WIDTH, height))
 
 
 def main() -> None:

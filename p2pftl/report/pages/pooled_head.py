@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from p2pftl.report.html import escape_text, make_html_table, make_tag
 from p2pftl.results.formatting import format_count, format_metric
+from p2pftl.results.history import RunHistory
 from p2pftl.results.own_prior import summarize_own_prior
 from p2pftl.results.records import RecordTracker
 from p2pftl.results.run_state import RunState
@@ -36,14 +37,14 @@ def render_records_section(records: RecordTracker) -> str:
     return make_tag("section", make_tag("h2", "The pooled head"), *parts)
 
 
-def render_own_prior_section(state: RunState, local_baseline: RunState | None) -> str:
+def render_own_prior_section(state: RunState, local_baseline: RunHistory | None) -> str:
     """Render the results at each twin's own site without and with its prior; "" without one."""
     summary = summarize_own_prior(state.own_prior.values())
     if not summary:
         return ""
     scores = {title: summary[key] for key, title in _ROWS.items()}
-    if local_baseline and local_baseline.own_prior:
-        local = summarize_own_prior(local_baseline.own_prior.values())
+    if local_baseline and local_baseline.last_state.own_prior:
+        local = summarize_own_prior(local_baseline.last_state.own_prior.values())
         scores["local-only baseline with the site's prior"] = local["with"]
     table = make_html_table(
         ("", *(f">{title}" for title in _COLUMNS.values())),

@@ -71,9 +71,7 @@ def write_run_report(run: Path) -> Path:
         suspicion_section.render_suspicion_section(report.history.last_state.suspicion),
         render_secure_aggregation_section(report.facts, report.history.last_state.secure_sums),
         pooled_head.render_records_section(report.history.last_state.records),
-        pooled_head.render_own_prior_section(
-            report.history.last_state, report.local_baseline and report.local_baseline.last_state
-        ),
+        pooled_head.render_own_prior_section(report.history.last_state, report.local_baseline),
         privacy_details,
         recovery_section.render_recovery_sections(report.history),
         sections.render_data_notes(report),

@@ -51,7 +51,9 @@ _PATIENTS_NOTE = (
 _SEGMENTATION = """\
 method: gossip_exact    # the mean of FedAvg, without a server; also gossip, fedavg, local, pooled
 task: {use: segmentation, dimensions: 3, balance: 0.5}    # a 3-D U-Net; dimensions: 2 for slices
-training: {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 10, reset_optimizer: false}
+training:    # drift_correction: 0.5 helps under label skew, but cost 1 point of Dice on OpenKBP
+  {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 10, reset_optimizer: false,
+   drift_correction: 0}
 evaluate: {every: 10}   # rounds between tests, which take long on volumes"""
 _VOLUME_SIZE = "  size: 128    # slices are not enlarged; the head gets their mean and maximum\n"
 _WINDOWS = "  windows: [lung, soft_tissue, bone]    # CT windows as the three colour channels\n"
