@@ -150,7 +150,6 @@ SLOW_PAGES = (
     "docs/summary.md",
     "docs/twin.md",
 )
-REAL_CT = ("docs/real-ct.md", "Gossip and a server on real CT")
 LONG = "scenarios/seeds/"
 BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
 
@@ -681,9 +680,8 @@ def test_the_readme_is_short() -> None:
 
 
 def test_figures_of_the_readme_are_those_of_the_results_page() -> None:
-    page = {row[0].partition(":")[0]: row[1:3] for row in rows(section(*REAL_CT))}
-    shown = re.findall(r"^\| ([\w -]+) \| ([\d.]+) % \| ([\d.]+) % \|$", text_of("README.md"), re.M)
-    variants = {"gossip": "`gossip-lda`", "FedAvg": "`server`", "local-only baseline": "`local`"}
-    assert [name for name, *_ in shown] == list(variants)
+    page = {row[0]: row[2:4] for row in rows(text_of("docs/methods.md")) if row[1] == "0.5"}
+    shown = re.findall(r"^\| (`\w+`) \| ([\d.]+) % \| ([\d.]+) % \|$", text_of("README.md"), re.M)
+    assert len(shown) == 2
     for name, *figures in shown:
-        assert figures == [re.split("[ ,]", cell)[0] for cell in page[variants[name]]]
+        assert figures == [cell.split()[0] for cell in page[f"{name} with prior"]]
