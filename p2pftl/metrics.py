@@ -28,6 +28,7 @@ class Metric:
         description: what the title does not say
         test: the test set, if it is not that of all sites: "own" patients of the twin's site, or
             patients of a site that is "left_out" of training
+        chance: value of a model that has learnt nothing; None if that depends on the data
     """
 
     key: str
@@ -37,6 +38,7 @@ class Metric:
     on_validation: bool = True
     description: str = ""
     test: str = ""
+    chance: float | None = None
 
     def __post_init__(self) -> None:
         if not self.title:

@@ -21,6 +21,7 @@ from p2pftl.results.formatting import format_count, format_metric, format_scanne
 from p2pftl.results.records import RecordTracker
 from p2pftl.results.secure_aggregation import SecureSums
 from p2pftl.results.suspicion import SuspicionTracker
+from p2pftl.results.validation import judge_validation
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
 
 CLOUD = "cloud"
@@ -194,6 +195,7 @@ class RunState:
         self.suspicion = SuspicionTracker()
         self.own_prior: dict[str, events.OwnPriorCompared] = {}
         self.secure_sums, self.records = SecureSums(), RecordTracker()
+        self._validation: dict[int, dict[str, Mapping[str, Any]]] = {}  # by round and honest twin
         self.score_counts: Counter[str] = Counter()
         self.notes: deque[TickerNote] = deque(maxlen=64)
         self.note_count = 0
@@ -299,9 +301,18 @@ class RunState:
             return f"{self.messages_queued:,} to inactive partners"
         return f"{self.messages_lost:,} lost"
 
-    def list_robustness_warnings(self) -> list[str]:
-        """Return the plan's warnings about attacks, and how often a robust rule accepted nobody."""
+    def judge_validation(self) -> tuple[str, bool]:
+        """Return what is wrong with the validation scores or "", and if it degrades the run."""
+        twins = self.plan.facts.get("twins", {}) if self.plan else {}
+        samples = {name: facts.get("validation", 0) for name, facts in twins.items()}
+        return judge_validation(self._validation, self.metrics.leading, samples)
+
+    def list_warnings(self) -> list[str]:
+        """Return the warnings about attacks, robust rules, and a short run that learnt nothing."""
         warnings = list(self.robustness.get("warnings", ()))
+        problem, degrades = self.judge_validation()
+        if problem and not degrades:
+            warnings.append(f"{problem}; the run may be too short")
         if counts := self.accepted_nobody:
             twin, most = min(counts.items(), key=lambda item: (-item[1], item[0]))
             warnings.append(
@@ -485,6 +496,8 @@ class RunState:
         row.metrics[event.split] = event.metrics
         if event.split == "test":
             row.tested_after = self.round_number(event.round)
+        elif event.twin not in self.attackers and not row.is_remote:
+            self._validation.setdefault(event.round, {})[event.twin] = event.metrics
         if not (row.is_remote and self.own_rows):
             self.score_counts[event.split] += 1
         self.metrics = self.metrics.add_undeclared(event.metrics)

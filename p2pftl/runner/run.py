@@ -504,7 +504,7 @@ def _format_closing_lines(
             f": {'; '.join(outcome.reasons)}" if outcome.reasons else ""
         )
     early_stop = outcome.summary.last_state.describe_early_stop()
-    warnings = outcome.summary.last_state.list_robustness_warnings()
+    warnings = outcome.summary.last_state.list_warnings()
     if plan := outcome.summary.last_state.plan:
         warnings += [
             *plan.facts.get("model", {}).get("notes", ()),

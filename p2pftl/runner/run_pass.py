@@ -290,6 +290,9 @@ class RunFlaws:
         doubts = [*self._doubts.reasons, *self._skips.reasons]
         if not self._has_faults and (gaps := self.state.records.describe_gaps()):
             doubts.append(f"{gaps}; try more rounds or a longer pace.deadline")
+        problem, degrades = self.state.judge_validation()
+        if degrades:
+            doubts.append(f"{problem} (docs/summary.md#runs-that-learn-nothing)")
         return [*losses, *self._diverged.reasons, *self._exchange.reasons, *doubts]
 
     def make_last_event(self) -> RunFinished:

@@ -195,6 +195,19 @@ def test_without_the_update_filter_all_are_ruined_and_the_run_says_so(tmp_path: 
     assert summary["reasons"][0] in again.out
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("rounds", "code"), [(2, 0), (10, 3)])
+def test_a_run_that_stays_at_chance_says_so(tmp_path: Path, rounds: int, code: int) -> None:
+    settings = ["attacks=[]", "training.lr=1e-9", "training.steps=1", f"rounds={rounds}"]
+    settings += ["topology={use: complete, twins: 2}", "aggregator=weighted_mean"]
+    settings += ["data.images=400", "data.validation=0.4", "evaluate.every=10"]
+    words = [word for setting in settings for word in ("--set", setting)]
+    ran = here(SCENARIO, *words, out=tmp_path / "run")
+    assert (ran.code, len(ran.summary["reasons"])) == (code, code > 0)
+    assert "no better than chance" in ran.out
+    assert "no better than chance" in ran.page
+
+
 def test_the_update_filter_changes_nothing_for_honest_twins_with_one_class_each(
     tmp_path: Path,
 ) -> None:

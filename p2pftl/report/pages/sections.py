@@ -137,7 +137,7 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
     if tolerated := history.last_state.robustness.get("tolerates"):
         text = f"Merging: {'; '.join(tolerated)}. That bounds their harm, and does not remove it."
         lead += make_tag("p", escape_text(text), class_="note")
-    for warning in history.last_state.list_robustness_warnings():
+    for warning in history.last_state.list_warnings():
         lead += make_tag("p", escape_text(f"{warning}."), class_="warning")
     lead += privacy
     if cloud := narrative.describe_cloud_result(document, report.incident_spans):

@@ -91,7 +91,7 @@ class PlainDisplay:
             for sentence in event.facts.get("attack_script", ()):
                 self._print_line(f"{TONE_MARKS['warn']} {sentence}, as scripted")
             of_noise = list_noise_warnings(event.facts)
-            for warning in (*run_state.list_robustness_warnings(), *of_noise):
+            for warning in (*run_state.list_warnings(), *of_noise):
                 self._print_line(f"{TONE_MARKS['warn']} {warning}")
             self._notes_seen = run_state.note_count
             return

@@ -18,7 +18,7 @@ STAGE_DEVIATIONS = ((0.1, 0.1, 0.2, 0.2), (0.05, 0.05, 0.1, 0.1), (0.033, 0.033,
 STAGE_WEIGHTS = (1.0, 0.5, 0.25)
 DETECTION_METRICS = MetricSet(
     (
-        Metric("map_50", "mAP@0.5", description="average precision as COCO defines it"),
+        Metric("map_50", "mAP@0.5", description="average precision as COCO defines it", chance=0.0),
         Metric("map", "mAP@0.5:0.95", description="mean over IoU 0.5 to 0.95"),
         Metric("recall", description="share of the findings that any detection covers"),
         Metric("map_70", "mAP@0.7"),

@@ -35,7 +35,7 @@ class Multilabel(TargetTask):
     needs_logits: ClassVar[bool] = True
     metrics: ClassVar[MetricSet] = MetricSet(
         (
-            Metric("auroc", "AUROC", description="mean over the labels"),
+            Metric("auroc", "AUROC", description="mean over the labels", chance=0.5),
             Metric("average_precision", description="mean over the labels"),
             Metric("f1", "F1", description="mean over the labels, at a probability of one half"),
         )

@@ -34,7 +34,12 @@ if TYPE_CHECKING:
 
 SEGMENTATION_METRICS = MetricSet(
     (
-        Metric("dice", "Dice", description="mean over the structures, of the mean over patients"),
+        Metric(
+            "dice",
+            "Dice",
+            description="mean over the structures, of the mean over patients",
+            chance=0.0,
+        ),
         Metric(
             "hd95",
             "HD95 in mm",
