@@ -238,7 +238,8 @@ def _format_value(value: Any) -> str:
 def _check_plain_keys(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conflict]:
     training = text.get("training") or {}
     if training.get("steps") is not None and training.get("epochs") is not None:
-        yield Conflict("training.steps", "epochs and steps are both given", "keep one of them")
+        fix = "keep one of them; leave epochs out if the method sets steps"
+        yield Conflict("training.steps", "epochs and steps are both given", fix)
     if scenario.fine_tune >= scenario.rounds:
         problem = f"no round with exchange is left of {scenario.rounds}"
         yield Conflict("fine_tune", problem, "use a smaller number, or more rounds")

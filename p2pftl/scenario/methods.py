@@ -20,6 +20,7 @@ DEFINING_KEYS = (*POLICY_KEYS, "pooled")
 """Keys by which `identify_method` tells methods apart."""
 
 _GOSSIP_ONLY_KEYS = ("exchange", "aggregator", "gate", "secure_aggregation")
+_SHARED_TRAINING_KEYS = ("optimizer", "reset_optimizer", "steps", "loss")
 _CLOUD_LINK_KEYS = ("wait", "deadline", "links")
 _CLOSED_FORM_HEADS = ("lda", "fed3r")
 
@@ -67,6 +68,11 @@ METHODS = {
         "the exact mean over a spanning tree, with drift correction (Mishchenko 2022)",
         exchange="tree",
         training={"drift_correction": 0.5},
+    ),
+    "gossip_robust": Method(
+        "gossip that stands an attacker under label skew (Allouah 2023)",
+        {"partners": "all", "cloud": None, "aggregator": "nnm"},
+        {"training": {"steps": 5, "loss": "balanced"}},  # so that honest models stay alike
     ),
     "hybrid": _gossip("gossip plus a FedAvg server", cloud="fedavg"),
     "fedavg": _no_gossip("federated averaging on a server (McMahan 2017)", "fedavg"),
@@ -194,6 +200,8 @@ def switch_method(document: Document, name: Any, place: str) -> Document:
     if identify_method(document.value) != name:
         for path in list(_list_replaced_keys(document.value, method)):
             document = remove_value(document, path)
+    if "steps" in method.presets.get("training", ()):
+        document = remove_value(document, ("training", "epochs"))
     document = _set_preset(document, ("method",), name, place)
     # such as `transfer: fedprox` of a gossip scenario, which would turn FedAvg into FedProx
     other = METHODS[identify_method(expand_method(document).value)]
@@ -253,8 +261,7 @@ def _get_shared_settings(values: Mapping[str, Any]) -> dict[str, Any]:
     method = METHODS.get(name, METHODS["fedavg"])
     settings = {
         "transfer": "full" if name == "fedprox" else _get_name(values["transfer"]),  # same layers
-        "training.optimizer": values["training"]["optimizer"],
-        "training.reset_optimizer": values["training"]["reset_optimizer"],
+        **{f"training.{key}": values["training"].get(key) for key in _SHARED_TRAINING_KEYS},
     }
     if values["cloud"] and not method.gossips:
         settings["cloud.every"] = values["cloud"]["every"]

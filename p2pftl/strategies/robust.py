@@ -120,9 +120,7 @@ class Krum(RobustAggregator):
 
     def rank_models(self, models: Sequence[Vector]) -> npt.NDArray[np.intp]:
         """Return the positions of the models, the one with the best score first."""
-        squares = np.zeros((len(models), len(models)))
-        for k, model in enumerate(models):
-            squares[k, :k] = squares[:k, k] = measure_distances(models[:k], model) ** 2
+        squares = measure_all_distances(models) ** 2
         nearest = np.sort(squares)[:, 1 : len(models) - self.attackers - 1]
         return np.argsort(nearest.sum(axis=1), kind="stable")
 
@@ -221,6 +219,14 @@ def measure_distances(models: Sequence[Vector], point: Vector) -> Numbers:
     """Return the Euclidean distance of each model from `point`, computed in float64."""
     squares = [np.square(np.subtract(model, point, dtype=np.float64)).sum() for model in models]
     return np.sqrt(np.array(squares, np.float64))
+
+
+def measure_all_distances(models: Sequence[Vector]) -> Numbers:
+    """Return the Euclidean distance between any two models, [n, n]."""
+    distances = np.zeros((len(models), len(models)))
+    for k, model in enumerate(models):
+        distances[k, :k] = distances[:k, k] = measure_distances(models[:k], model)
+    return distances
 
 
 def compute_clip_factors(distances: Numbers, radius: float) -> Numbers:

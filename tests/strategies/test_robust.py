@@ -21,7 +21,7 @@ from p2pftl.strategies.server.fedavg import FedAvg
 from p2pftl.strategies.server.robust import RobustCloud
 from tests.toys import LAYOUT
 
-SYMMETRIC = ("median", "trimmed_mean", "krum", "multi_krum", "geometric_median")
+SYMMETRIC = ("median", "trimmed_mean", "krum", "multi_krum", "geometric_median", "nnm")
 NAMES = (*SYMMETRIC, "centred_clipping", "cs_plus", "nna")
 every = pytest.mark.parametrize("name", NAMES)
 CLOUD = np.random.default_rng(0).standard_normal((7, 30)).astype(np.float32)
@@ -53,6 +53,8 @@ def merge(rule: Aggregator, rows: Any, weights: Sequence[float] = ()) -> tuple[V
         (make_rule("trimmed_mean", 1), 11 / 3, [1 / 3, 1 / 3, 1 / 3, 0]),
         (make_rule("krum", 1), 1, [1, 0, 0, 0]),  # scores 10, 5, 13, 52, 18058
         (make_rule("multi_krum", 1), 11 / 4, [1 / 4, 1 / 4, 1 / 4, 0]),
+        (make_rule("nnm", 1), 11 / 4, [1 / 4, 1 / 4, 1 / 4, 0]),
+        (make_rule("nnm", 2), 4 / 3, [1 / 3, 1 / 3, 0, 0]),  # means 4/3, 4/3, 4/3, 11/3, 110/3
         (make_rule("nna", 2), 4 / 3, [1 / 3, 1 / 3, 0, 0]),
         (make_rule("cs_plus", 1), 2, [1 / 5, 1 / 5, 3 / 35, 3 / 500]),  # radius 3
         (make_rule("centred_clipping", 1), 2, [1 / 5, 1 / 5, 3 / 35, 3 / 500]),
@@ -70,6 +72,11 @@ def test_the_median_of_an_even_number_is_the_mean_of_the_middle(monkeypatch: Any
     assert merge(make_rule("median"), CLOUD[:6])[0] == pytest.approx(np.median(CLOUD[:6], axis=0))
 
 
+def test_mixing_keeps_a_part_of_every_model_where_none_is_far() -> None:
+    merged, given = merge(make_rule("nnm", 1), [0, 1, 3, 4])  # means 4/3, 4/3, 8/3, 8/3
+    assert (merged, given) == (pytest.approx([2]), pytest.approx([1 / 3, 1 / 3, 1 / 6]))
+
+
 def test_the_geometric_median_is_where_the_directions_to_all_models_cancel() -> None:
     offsets = CLOUD - merge(make_rule("geometric_median", iterations=50), CLOUD)[0]
     pull = (offsets / np.linalg.norm(offsets, axis=1, keepdims=True)).sum(axis=0)
@@ -83,7 +90,7 @@ def test_cs_plus_counts_the_largest_weights_as_the_attackers() -> None:
     ] == pytest.approx([0.7])
 
 
-@pytest.mark.parametrize("name", ["trimmed_mean", "multi_krum", "cs_plus", "nna"])
+@pytest.mark.parametrize("name", ["trimmed_mean", "multi_krum", "cs_plus", "nna", "nnm"])
 def test_without_attackers_these_rules_are_the_mean(name: str) -> None:
     mean = merge(WeightedMean(), CLOUD)[0]
     assert merge(make_rule(name, 0), CLOUD)[0] == pytest.approx(mean, abs=1e-6)
