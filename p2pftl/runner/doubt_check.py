@@ -7,9 +7,10 @@ from collections.abc import Mapping, Sequence
 
 from p2pftl import events
 from p2pftl.attacks.interfaces import ScriptedAttack, list_attackers
+from p2pftl.protocol.security.update_filter import discount_refused
 from p2pftl.results.formatting import format_count
 from p2pftl.results.suspicion import SuspicionTracker, abbreviate_names
-from p2pftl.strategies.robust import RobustAggregator
+from p2pftl.strategies.robust import count_tolerated
 from p2pftl.world.topology import CLOUD
 
 
@@ -71,9 +72,7 @@ class DoubtCheck:
         ]
         if self._distils and receiver != CLOUD:
             rule, weights = None, dict.fromkeys(weights, 1.0)
-        if isinstance(rule, RobustAggregator) and len(malicious) <= rule.discount_attackers(
-            filtered
-        ).count_tolerated_attackers(neighbours):
+        if len(malicious) <= count_tolerated(discount_refused(rule, filtered), neighbours):
             return
         if merged := [name for name in malicious if weights[name] > 0]:
             self._merged_attacks.update(merged)

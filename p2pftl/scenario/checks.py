@@ -26,7 +26,7 @@ from p2pftl.scanner.simulator.section import find_fault_conflicts
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.scenario.pretraining import EXAMPLE_MODEL, find_weights_conflicts, find_window_conflicts
 from p2pftl.scenario.rank_audit import find_small_neighbourhoods
-from p2pftl.scenario.robustness import find_rule_mistakes
+from p2pftl.scenario.robustness import find_rule_conflicts
 from p2pftl.scenario.schema import CloudSection, DataSection, Scenario
 from p2pftl.tasks.interfaces import DataKind
 from p2pftl.terminal_text import join_names
@@ -85,8 +85,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
         return
     yield from _check_site_tests(scenario, topology.names)
     yield from find_attack_conflicts(scenario, topology.names)
-    for code, path, problem, fix in find_rule_mistakes(scenario, topology):
-        yield Conflict(path, problem, fix, code)
+    yield from find_rule_conflicts(scenario, topology)
     yield from _check_twin_names(scenario, topology.names)
     yield from find_small_neighbourhoods(scenario, topology)
     yield from _check_incidents(scenario, topology, text)

@@ -136,8 +136,15 @@ class Plan(Federation):
     def facts(self) -> dict[str, Any]:
         """Return the facts about the run that `p2pftl plan` prints and the report shows."""
         scenario = self.scenario
+        twins = {name: self._describe_twin(name) for name in self.topology.names}
+        labels = {name: twin.get("labels", {}) for name, twin in twins.items()}
+        has_common_classes = (
+            "training.loss=balanced" not in scenario.task.unsupported
+            and not self.catalogue.classes_by_twin
+            and not scenario.at_site  # it knows only its own
+        )
         return {
-            "twins": {name: self._describe_twin(name) for name in self.topology.names},
+            "twins": twins,
             "edges": self._list_edges(),
             "positions": {
                 name: [round(x, 4), round(y, 4)]
@@ -157,7 +164,7 @@ class Plan(Federation):
             "exchange": scenario.exchanges,
             **({"source": dict(self.source_facts)} if self.source_facts else {}),
             **describe_attacks(scenario),
-            **describe_robustness(scenario, self.topology),
+            **describe_robustness(scenario, self.topology, labels if has_common_classes else None),
             **describe_secure_aggregation(self.settings, self.topology, self.shards),
             **self._describe_recovery_threshold(),
             **describe_privacy(self.privacy, self.catalogue.group),

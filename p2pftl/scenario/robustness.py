@@ -1,102 +1,90 @@
-"""Compare the scripted attackers with the number that the aggregation rules tolerate."""
+"""Compare the robust rules of a scenario with its graph, its attackers and its label skew."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Any
 
 import networkx as nx
+import numpy as np
 
 from p2pftl import codes
 from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.attacks.protocol import FalseRound, Silence
-from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.registry import get_policy_name
+from p2pftl.requirements import Conflict
 from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.pace import Synchronous
 from p2pftl.strategies.partners import NoPartners
-from p2pftl.strategies.robust import RobustAggregator
-from p2pftl.strategies.server.robust import RobustCloud
-from p2pftl.tasks.interfaces import join_names
-from p2pftl.terminal_text import format_count
+from p2pftl.strategies.robust import RobustAggregator, count_tolerated
+from p2pftl.terminal_text import format_count, join_names
 from p2pftl.world.topology import CLOUD, Topology
 
-Mistake = tuple[str, tuple[str | int, ...], str, str]
-"""Code of the error, path of the key, what is wrong, and how to fix it."""
 CHECKED_ROUNDS = 16
+NEARLY_ALL = 0.9  # of the training images of a class
+SKEWED = 0.25  # mean total variation distance of a twin's classes from those of all twins
 Senders = Mapping[str, Set[str]]
 """The twins whose updates each twin receives in one round."""
+Labels = Mapping[str, Mapping[str, int]]
+"""Number of training images by twin and class."""
 
 
-def find_rule_mistakes(scenario: Scenario, topology: Topology) -> Iterator[Mistake]:
-    """Yield E130 for a robust rule that could never merge, E128 for one that does not fit."""
-    rule, cloud_rule = _get_gossip_rule(scenario), _get_cloud_rule(scenario)
+def find_rule_conflicts(scenario: Scenario, topology: Topology) -> Iterator[Conflict]:
+    """Yield E130 for a robust rule that has too few inputs to ever merge."""
+    rule, cloud_rule = _get_rules(scenario)
     if rule:
         rounds = _list_senders(scenario, topology)
         most = {name: max(len(senders[name]) for senders in rounds) for name in topology.names}
-        needed = rule.count_needed_neighbours(rule.attackers)
-        if too_few := [name for name, count in most.items() if count < needed]:
-            fewest = min(most.values())
-            problem = f"{_describe_shortage(rule, fewest, 0)} ({join_names(too_few)})"
-            fix = f"give every twin {needed} neighbours or more, or use fewer `attackers`"
-            yield codes.TOO_FEW_NEIGHBOURS, ("aggregator",), problem, fix
-    others = len(topology.names) - 1
-    if cloud_rule and others < (needed := cloud_rule.count_needed_neighbours(cloud_rule.attackers)):
-        fix = f"use {needed + 1} twins or more, or fewer `attackers`"
-        yield codes.TOO_FEW_NEIGHBOURS, ("cloud",), _describe_shortage(cloud_rule, others, 1), fix
-    name = get_policy_name(scenario.knowledge)
-    if (rule or cloud_rule) and has_extra_parameters(scenario.knowledge) and name != "proxy":
-        problem = f"{name} needs the mean of what twins send, and a robust rule gives none"
-        yield (
-            codes.CONFLICTING_SETTINGS,
-            ("knowledge",),
-            problem,
-            "leave it out, or merge by a mean",
-        )
+        if too_few := [name for name, count in most.items() if count < rule.needed]:
+            problem = f"{_describe_rule(rule, min(most.values()))}, not {rule.attackers}"
+            problem += f" ({join_names(too_few)})"
+            fix = f"give every twin {rule.needed} neighbours or more, or use fewer `attackers`"
+            yield Conflict("aggregator", problem, fix, codes.TOO_FEW_NEIGHBOURS)
+    if cloud_rule and (twins := len(topology.names)) <= cloud_rule.needed:
+        problem = f"{_describe_rule(cloud_rule, twins, cloud=True)}, not {cloud_rule.attackers}"
+        fix = f"use {cloud_rule.needed + 1} twins or more, or fewer `attackers`"
+        yield Conflict("cloud", problem, fix, codes.TOO_FEW_NEIGHBOURS)
 
 
-def describe_robustness(scenario: Scenario, topology: Topology) -> dict[str, Any]:
+def describe_robustness(
+    scenario: Scenario, topology: Topology, labels: Labels | None = None
+) -> dict[str, Any]:
     """Return the fact `robustness` of a plan, none without attacks and robust rules.
 
-    It has the sentences `tolerates`, on the tolerated attackers, and `warnings`, where that is too
-    little.
+    It has the sentences `tolerates`, on the tolerated attackers, and `warnings`.
+
+    Args:
+        labels: classes of the twins, None if they are not known or not the same for all
     """
-    rule, cloud_rule = _get_gossip_rule(scenario), _get_cloud_rule(scenario)
+    rule, cloud_rule = _get_rules(scenario)
     if not (rule or cloud_rule or scenario.attacks):
         return {}
     rounds, twins = _list_senders(scenario, topology), topology.names
-    tolerated, warnings = (
-        [],
-        [*_warn_of_attackers(scenario, rounds), *_warn_of_cut(scenario, rounds)],
-    )
+    tolerated, risks = [], [*_warn_of_attackers(scenario, rounds)]
     if rule:
         fewest = {name: min(len(senders[name]) for senders in rounds) for name in twins}
         for count in sorted(set(fewest.values())):
             names = [name for name in twins if fewest[name] == count]
             who = "every twin" if len(names) == len(twins) else join_names(names)
-            tolerated.append(f"{_describe_tolerance(rule, count, 0)} ({who})")
-        warnings += _warn_of_absences(scenario, rule, rounds)
+            tolerated.append(f"{_describe_rule(rule, count)} ({who})")
+        risks += _warn_of_absences(scenario, rule, rounds)
         if scenario.knowledge:
-            warnings.append(
-                f"{codes.NOT_ROBUST} `knowledge` learns from received models that the rule leaves"
-                " out"
-            )
+            risks.append("`knowledge` learns from received models that the rule leaves out")
     if cloud_rule:
-        tolerated.append(f"{_describe_tolerance(cloud_rule, len(twins) - 1, 1)} (cloud)")
-    warnings += _warn_of_cloud(scenario, len(twins))
-    warnings += _warn_of_false_rounds(scenario)
+        tolerated.append(f"{_describe_rule(cloud_rule, len(twins), cloud=True)} (cloud)")
+    if labels and (used := rule or cloud_rule):
+        risks += _warn_of_skew(scenario, used, labels)
+    risks += [*_warn_of_cloud(scenario, len(twins)), *_warn_of_false_rounds(scenario)]
+    warnings = [*(f"{codes.NOT_ROBUST} {risk}" for risk in risks), *_warn_of_cut(scenario, rounds)]
     return {"robustness": {"tolerates": tolerated, "warnings": warnings}}
 
 
-def _get_gossip_rule(scenario: Scenario) -> RobustAggregator | None:
-    rule, gossips = scenario.aggregator, not isinstance(scenario.partners, NoPartners)
-    return rule if gossips and not scenario.pooled and isinstance(rule, RobustAggregator) else None
-
-
-def _get_cloud_rule(scenario: Scenario) -> RobustAggregator | None:
-    coordinator: object = scenario.cloud and scenario.cloud.coordinator
-    rule = coordinator.rule if isinstance(coordinator, RobustCloud) else None
-    return rule if isinstance(rule, RobustAggregator) else None
+def _get_rules(scenario: Scenario) -> list[RobustAggregator | None]:
+    """Return the robust rule of the twins and that of the cloud, each None if there is none."""
+    gossips = not (isinstance(scenario.partners, NoPartners) or scenario.pooled)
+    of_cloud = getattr(scenario.cloud and scenario.cloud.coordinator, "rule", None)
+    rules = (scenario.aggregator if gossips else None, of_cloud)
+    return [rule if isinstance(rule, RobustAggregator) else None for rule in rules]
 
 
 def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
@@ -124,28 +112,16 @@ def _list_colluding(scenario: Scenario, *, silent: bool) -> list[frozenset[str]]
     ]
 
 
-def _describe_inputs(neighbours: int, uploads: int) -> str:
-    """Say "5 neighbours", or with `uploads` 1 "6 uploads": the cloud has no model of its own."""
-    return format_count(neighbours + uploads, "upload" if uploads else "neighbour")
+def _describe_rule(rule: object, inputs: int, *, cloud: bool = False) -> str:
+    """Say how many attackers an aggregator tolerates among so many neighbours, or uploads."""
+    name, among = get_policy_name(rule), format_count(inputs, "upload" if cloud else "neighbour")
+    if not isinstance(rule, RobustAggregator):
+        return f"{name} is not known to tolerate attackers among {among}"
+    count = rule.count_tolerated_attackers(inputs - cloud)  # the cloud has no model of its own
+    return f"{name} tolerates {format_count(count, 'attacker')} of {among}"
 
 
-def _describe_tolerance(rule: object, neighbours: int, uploads: int) -> str:
-    attackers = _count_tolerated(rule, neighbours)
-    count = format_count(attackers, "attacker") if attackers else "no attacker"
-    return f"{get_policy_name(rule)} tolerates {count} of {_describe_inputs(neighbours, uploads)}"
-
-
-def _describe_shortage(rule: RobustAggregator, neighbours: int, uploads: int) -> str:
-    if rule.count_possible_attackers(neighbours) < 0:
-        return f"{get_policy_name(rule)} does not work with {_describe_inputs(neighbours, uploads)}"
-    return f"{_describe_tolerance(rule, neighbours, uploads)}, not {rule.attackers}"
-
-
-def _count_tolerated(rule: object, neighbours: int) -> int:
-    return rule.count_tolerated_attackers(neighbours) if isinstance(rule, RobustAggregator) else 0
-
-
-def _warn_of_attackers(scenario: Scenario, rounds: Iterable[Senders]) -> Iterator[str]:
+def _warn_of_attackers(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]:
     """Yield a warning for honest twins with more attackers than their aggregator tolerates."""
     rule, all_attackers = scenario.aggregator, list_attackers(scenario.attacks)
     groups = _list_colluding(scenario, silent=False)
@@ -153,66 +129,70 @@ def _warn_of_attackers(scenario: Scenario, rounds: Iterable[Senders]) -> Iterato
     for senders in rounds:
         for name in senders.keys() - all_attackers:
             count = max((len(senders[name] & group) for group in groups), default=0)
-            if count > _count_tolerated(rule, len(senders[name])):
+            if count > count_tolerated(rule, len(senders[name])):
                 worst[name] = max(worst.get(name, (0, 0)), (count, len(senders[name])))
     for count, neighbours in sorted(set(worst.values()), reverse=True):
-        names = sorted(name for name in worst if worst[name] == (count, neighbours))
-        claim = f"{_describe_tolerance(rule, neighbours, 0)}, not {count}"
-        if not isinstance(rule, RobustAggregator):
-            heard = f"{count} of {_describe_inputs(neighbours, 0)}"
-            there = f"there {'is' if count == 1 else 'are'} {heard}"
-            claim = f"{get_policy_name(rule)} is not known to tolerate attackers, and {there}"
-        yield f"{codes.NOT_ROBUST} {claim}: the attacks may ruin {join_names(names)}"
+        names = join_names(sorted(name for name in worst if worst[name] == (count, neighbours)))
+        yield f"{_describe_rule(rule, neighbours)}, and {count} of them may ruin {names}"
 
 
 def _warn_of_absences(
     scenario: Scenario, rule: RobustAggregator, rounds: Sequence[Senders]
 ) -> Iterator[str]:
-    needed = rule.count_needed_neighbours(rule.attackers)
     names = {
         name
         for silent in _list_colluding(scenario, silent=True) or [frozenset()]
         for senders in rounds
         for name in senders.keys() - silent
-        if len(senders[name] - silent) < needed
+        if len(senders[name] - silent) < rule.needed
     }
     if names:
         yield (
-            f"{codes.NOT_ROBUST} {get_policy_name(rule)} needs {format_count(needed, 'update')},"
-            " and merges"
+            f"{get_policy_name(rule)} needs {format_count(rule.needed, 'update')}, and merges"
             f" nothing in rounds with fewer: {join_names(sorted(names))}"
+        )
+
+
+def _warn_of_skew(scenario: Scenario, rule: RobustAggregator, labels: Labels) -> Iterator[str]:
+    """Yield warnings if the rule may take honest twins for attackers because of their classes."""
+    twins = [name for name, counts in labels.items() if any(counts.values())]
+    if len(twins) < 2 or not rule.attackers + rule.tolerates_more:
+        return
+    counts = np.array([list(labels[name].values()) for name in twins])  # [twins, classes]
+    totals = counts.sum(axis=0)
+    for label, column, total in zip(labels[twins[0]], counts.T, totals, strict=True):
+        if column.max() >= NEARLY_ALL * total > 0:
+            yield (
+                f"{twins[column.argmax()]} holds {column.max() / total:.0%} of class {label}: no"
+                " robust rule can tell it from an attacker, so the others may not learn that class"
+            )
+    gaps = counts / counts.sum(axis=1, keepdims=True) - totals / totals.sum()
+    is_skewed = np.abs(gaps).sum(axis=1).mean() / 2 >= SKEWED
+    if is_skewed and not rule.stands_label_skew(scenario.training):
+        yield (
+            f"the twins' classes are skewed, and {get_policy_name(rule)} with this training may"
+            " leave out honest twins and fall to chance even without an attacker: use method"
+            " gossip_robust, with its training.steps and training.loss"
         )
 
 
 def _warn_of_cloud(scenario: Scenario, twins: int) -> Iterator[str]:
     if scenario.cloud is None:
         return
-    rule = _get_cloud_rule(scenario)
+    gossip_rule, rule = _get_rules(scenario)
     attackers = max(map(len, _list_colluding(scenario, silent=False)), default=0)
-    if rule and attackers > rule.count_tolerated_attackers(twins - 1):
-        claim = _describe_tolerance(rule, twins - 1, 1)
-        yield (
-            f"{codes.NOT_ROBUST} the cloud's {claim}, not {attackers}: the attacks may ruin every"
-            " twin"
-        )
-    elif not rule and (attackers or _get_gossip_rule(scenario)):
-        yield (
-            f"{codes.NOT_ROBUST} the cloud's {get_policy_name(scenario.cloud.coordinator)} is not"
-            " known to tolerate"
-            " attackers, and its answer replaces every model: use cloud: robust"
-        )
+    if attackers > count_tolerated(rule, twins - 1) or (gossip_rule and not rule):
+        claim = _describe_rule(rule or scenario.cloud.coordinator, twins, cloud=True)
+        fix = f"there are {attackers}" if rule else "use cloud: robust"
+        yield f"the cloud's answer replaces every model, and {claim}: {fix}"
 
 
 def _warn_of_false_rounds(scenario: Scenario) -> Iterator[str]:
-    attackers = list_attackers(
-        item for item in scenario.attacks if isinstance(item.attack, FalseRound)
-    )
-    if isinstance(scenario.pace, Synchronous) and len(attackers) > scenario.pace.witnesses:
+    count = len(list_attackers(a for a in scenario.attacks if isinstance(a.attack, FalseRound)))
+    if isinstance(scenario.pace, Synchronous) and count > scenario.pace.witnesses:
         yield (
-            f"{codes.NOT_ROBUST} {len(attackers)} twins claim a false round, and can make others"
-            " skip"
-            " theirs: set"
-            f" pace.witnesses to {len(attackers)}"
+            f"{count} twins claim a false round, and can make others skip theirs: set"
+            f" pace.witnesses to {count}"
         )
 
 

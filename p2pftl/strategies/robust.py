@@ -14,8 +14,10 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt, Interval
 
+from p2pftl.learning.config import Recipe
 from p2pftl.params import Vector, weighted_sum
 from p2pftl.protocol.interfaces import Aggregator, SharedModel, WeightedUpdate
+from p2pftl.requirements import Requires
 
 Numbers = npt.NDArray[np.float64]
 Combination = tuple[Vector, Numbers]
@@ -45,6 +47,27 @@ class RobustAggregator(Aggregator):
 
     tolerates_more: ClassVar[bool] = False
     trusts_own_model: ClassVar[bool] = False
+    requires: ClassVar[tuple[Requires, ...]] = (
+        Requires(
+            "knowledge",
+            lambda knowledge: not getattr(knowledge, "shares_sums", False),
+            "it needs the mean of what twins send, and a robust rule gives none",
+            "leave it out, or merge by a mean",
+        ),
+    )
+
+    @property
+    def needed(self) -> int:
+        """Number of updates that it needs to merge."""
+        return self.count_needed_neighbours(self.attackers)
+
+    def stands_label_skew(self, training: Recipe) -> bool:
+        """Return whether the models of honest twins with other classes are close enough for it.
+
+        With epochs, the largest twin goes furthest; with the plain loss, each goes towards its own
+        commonest class (docs/robust.md).
+        """
+        return training.steps is not None and training.loss == "balanced"
 
     def count_needed_neighbours(self, attackers: int) -> int:
         """Return how many neighbours it takes to tolerate `attackers`; by default n > 2f."""
@@ -77,9 +100,7 @@ class RobustAggregator(Aggregator):
     ) -> tuple[SharedModel, dict[str, float]]:
         ordered = sorted(updates, key=lambda item: (item.sender, item.round, item.staleness))
         given = dict.fromkeys((update.sender for update in ordered), 0.0)
-        if len(ordered) < max(1, self.count_needed_neighbours(self.attackers)) or not len(
-            own.vector
-        ):
+        if len(ordered) < max(1, self.needed) or not len(own.vector):
             return own, given
         vector, shares = self.combine(
             [own.vector, *(update.model.vector for update in ordered)],
@@ -114,6 +135,9 @@ class Krum(RobustAggregator):
 
     def count_needed_neighbours(self, attackers: int) -> int:
         return 2 * attackers + 2
+
+    def stands_label_skew(self, training: Recipe) -> bool:
+        return False  # it keeps the model of one twin
 
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
         return average_chosen(models, self.rank_models(models)[:1])
@@ -213,6 +237,11 @@ class NearestNeighbourAveraging(RobustAggregator):
     def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
         order = np.argsort(measure_distances(models, models[0]), kind="stable")
         return average_chosen(models, order[: len(models) - self.attackers])
+
+
+def count_tolerated(rule: object, neighbours: int) -> int:
+    """Return how many attackers among so many neighbours any aggregator is known to tolerate."""
+    return rule.count_tolerated_attackers(neighbours) if isinstance(rule, RobustAggregator) else 0
 
 
 def measure_distances(models: Sequence[Vector], point: Vector) -> Numbers:

@@ -74,6 +74,7 @@ def describe(*settings: str) -> Any:
         (["cloud={use: robust, rule: {use: krum, attackers: 4}}"], "E130", "cloud:.* 3 .* 9 .* 4"),
         (["cloud={use: robust, rule: nna}"], "E128", "cloud:.*geometric_median"),
         (["knowledge=prototypes"], "E128", "knowledge:.*robust"),
+        (["knowledge=lda", "aggregator=weighted_mean", "cloud=robust"], "E128", "knowl.*robust"),
     ],
 )
 def test_mistakes_are_named(settings: list[str], code: str, pattern: str) -> None:
@@ -87,7 +88,7 @@ def test_mistakes_are_named(settings: list[str], code: str, pattern: str) -> Non
     ("settings", "pattern"),
     [
         (["aggregator.attackers=1"], "E164 nna.* 1 .* 6 .* 2.*ct-04"),
-        (["aggregator=weighted_mean"], "E164 weighted_mean.* 2 of 6"),
+        (["aggregator=weighted_mean"], "E164 weighted_mean.* 6 .* 2 of"),
         (["cloud=fedavg"], "E164.*cloud.*fedavg"),
         (["cloud={use: robust, rule: trimmed_mean}"], "E164.*trimmed_mean.* 1 .* 9 .* 3"),
         (
@@ -120,6 +121,32 @@ def test_the_plan_is_quiet_where_the_rules_tolerate_the_attacks() -> None:
     assert describe("aggregator=weighted_mean", "attacks=[]") is None
 
 
+ALIKE = {"a": (10, 12), "b": (30, 25), "c": (5, 5)}
+SKEWED = {"a": (2, 44), "b": (41, 0), "c": (123, 100)}
+ONE_HOLDER = {"a": (10, 1), "b": (30, 0), "c": (100, 19)}
+
+
+@pytest.mark.parametrize(
+    ("counts", "setting", "pattern"),
+    [
+        (ALIKE, "training.steps=null", ""),
+        (SKEWED, "rounds=1", ""),
+        (SKEWED, "training.steps=null", "E164.*skewed.*gossip_robust"),
+        (SKEWED, "training.loss=cross_entropy", "E164.*skewed.*gossip_robust"),
+        (SKEWED, "aggregator=krum", "E164.*skewed.*krum"),
+        (ONE_HOLDER, "rounds=1", "E164 c holds 95% of class y"),
+        (ONE_HOLDER, "aggregator.attackers=0", ""),
+        (ONE_HOLDER, "aggregator=weighted_mean", ""),
+    ],
+)
+def test_the_plan_warns_of_label_skew(counts: Any, setting: str, pattern: str) -> None:
+    scenario = load_scenario(SCENARIO, ["attacks=[]", setting])
+    labels = {name: dict(zip("xy", row, strict=True)) for name, row in counts.items()}
+    facts = describe_robustness(scenario, scenario.topology.build(1), labels)
+    warnings = facts.get("robustness", {}).get("warnings", [])
+    assert [bool(re.match(pattern, text)) for text in warnings] == [True] * bool(pattern)
+
+
 def test_validate_and_plan_say_what_a_scenario_does_not_protect() -> None:
     def say(command: str, *settings: str) -> str:
         printed = CliRunner().invoke(app, [command, str(SCENARIO), *set_keys(*settings)]).stdout
@@ -129,6 +156,7 @@ def test_validate_and_plan_say_what_a_scenario_does_not_protect() -> None:
     plan = say("plan", *SMALL, "attacks.0.at=900", "update_filter=false", "security.encrypt=off")
     assert "not encrypted; update filter off" in plan
     assert "E119 attack at 900 s" in plan
+    assert "holds 100% of class" in say("plan", *SMALL, "data.split=one_class")
 
 
 def test_a_run_names_its_attackers_and_scores_the_honest_twins(tmp_path: Path) -> None:

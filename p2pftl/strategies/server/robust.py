@@ -32,6 +32,8 @@ class RobustCloud:
 
     rule: Annotated[Aggregator, NestedPolicy("aggregator")] = field(default_factory=GeometricMedian)
 
+    requires = RobustAggregator.requires
+
     def __post_init__(self) -> None:
         if not isinstance(self.rule, RobustAggregator) or self.rule.trusts_own_model:
             raise ScenarioError(
@@ -51,7 +53,7 @@ class RobustCloud:
         assert isinstance(rule, RobustAggregator)
         ranges, _ = Counter(uploads[name].ranges for name in sorted(uploads)).most_common(1)[0]
         names = sorted(name for name, upload in uploads.items() if upload.ranges == ranges)
-        if len(names) <= rule.count_needed_neighbours(rule.attackers):
+        if len(names) <= rule.needed:
             return CoordinatorReply({}, memory)
         weights = np.full(len(names) - 1, 1 / len(names))
         merged, shares = rule.combine([uploads[name].values for name in names], weights)
