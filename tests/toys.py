@@ -517,10 +517,10 @@ class Wire(LocalExecutor):
 
 
 def list_aggregator_cases() -> list[Any]:
-    """Return all aggregators as test cases; of the robust ones `make test` takes only `nna`."""
+    """Return all aggregators as test cases; of the robust ones `make test` takes only `nnm`."""
     return [
         pytest.param(name, marks=pytest.mark.slow)
-        if name != "nna" and RobustAggregator in find_policy("aggregator", name).__mro__
+        if name != "nnm" and RobustAggregator in find_policy("aggregator", name).__mro__
         else name
         for name in sorted(list_policies("aggregator"))
     ]

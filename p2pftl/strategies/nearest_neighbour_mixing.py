@@ -15,7 +15,6 @@ import numpy as np
 from p2pftl.params import Vector
 from p2pftl.strategies.robust import (
     Combination,
-    Numbers,
     RobustAggregator,
     average_chosen,
     measure_all_distances,
@@ -31,7 +30,7 @@ class NearestNeighbourMixing(RobustAggregator):
     honest model with other data stays in the means of those that are nearest to it.
     """
 
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+    def combine(self, models: Sequence[Vector]) -> Combination:
         order = np.argsort(measure_all_distances(models), kind="stable")
         nearest = order[:, : len(models) - self.attackers]
         mixed, mixing = zip(*(average_chosen(models, row) for row in nearest), strict=True)

@@ -1,6 +1,6 @@
 """Byzantine-robust aggregation rules for gossip (docs/robust.md).
 
-All see the own model as one more input. None believes what a sender says of its samples or age.
+All see the own model as one more input. Each input counts the same, whatever its sender says.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ Combination = tuple[Vector, Numbers]
 Iterations = Annotated[int, Interval(ge=1, le=100)]
 
 SMALLEST_DISTANCE = 1e-6  # nu of RFA
-WEIGHT_TOLERANCE = 1e-9  # sums of equal mixing weights differ in their last bits
 COLUMNS_AT_ONCE = 16_384  # so that no temporary array is as large as all models together
 
 
@@ -87,12 +86,11 @@ class RobustAggregator(Aggregator):
         return replace(self, attackers=max(0, self.attackers - refused))
 
     @abstractmethod
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+    def combine(self, models: Sequence[Vector]) -> Combination:
         """Return the merged model, and the share of each input in it.
 
         Args:
             models: the own model, then the received ones in the order of their senders, each [P]
-            weights: mixing weight W_ij of each received model, [n - 1]
         """
 
     def merge(
@@ -102,10 +100,7 @@ class RobustAggregator(Aggregator):
         given = dict.fromkeys((update.sender for update in ordered), 0.0)
         if len(ordered) < max(1, self.needed) or not len(own.vector):
             return own, given
-        vector, shares = self.combine(
-            [own.vector, *(update.model.vector for update in ordered)],
-            np.array([update.weight for update in ordered]),
-        )
+        vector, shares = self.combine([own.vector, *(update.model.vector for update in ordered)])
         for update, share in zip(ordered, shares[1:], strict=True):
             given[update.sender] += float(share)
         return replace(own, vector=vector), given
@@ -117,7 +112,7 @@ class CoordinateMedian(RobustAggregator):
 
     tolerates_more: ClassVar[bool] = True
 
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+    def combine(self, models: Sequence[Vector]) -> Combination:
         return trim_coordinates(models, (len(models) - 1) // 2)
 
 
@@ -125,7 +120,7 @@ class CoordinateMedian(RobustAggregator):
 class TrimmedMean(RobustAggregator):
     """Coordinate-wise mean without the `attackers` largest and smallest values (Yin 2018)."""
 
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+    def combine(self, models: Sequence[Vector]) -> Combination:
         return trim_coordinates(models, self.attackers)
 
 
@@ -139,22 +134,10 @@ class Krum(RobustAggregator):
     def stands_label_skew(self, training: Recipe) -> bool:
         return False  # it keeps the model of one twin
 
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
-        return average_chosen(models, self.rank_models(models)[:1])
-
-    def rank_models(self, models: Sequence[Vector]) -> npt.NDArray[np.intp]:
-        """Return the positions of the models, the one with the best score first."""
+    def combine(self, models: Sequence[Vector]) -> Combination:
         squares = measure_all_distances(models) ** 2
         nearest = np.sort(squares)[:, 1 : len(models) - self.attackers - 1]
-        return np.argsort(nearest.sum(axis=1), kind="stable")
-
-
-@dataclass(frozen=True)
-class MultiKrum(Krum):
-    """Multi-Krum: average the n - f models with the best Krum scores (Blanchard et al. 2017)."""
-
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
-        return average_chosen(models, self.rank_models(models)[: len(models) - self.attackers])
+        return average_chosen(models, [nearest.sum(axis=1).argmin()])
 
 
 @dataclass(frozen=True)
@@ -169,8 +152,8 @@ class GeometricMedian(RobustAggregator):
 
     tolerates_more: ClassVar[bool] = True
 
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
-        point, shares = CoordinateMedian().combine(models, weights)
+    def combine(self, models: Sequence[Vector]) -> Combination:
+        point, shares = CoordinateMedian().combine(models)
         for _ in range(self.iterations):
             nearness = 1 / np.maximum(measure_distances(models, point), SMALLEST_DISTANCE)
             point, shares = mix_models(models, nearness / nearness.sum())
@@ -192,7 +175,7 @@ class CentredClipping(RobustAggregator):
     tolerates_more: ClassVar[bool] = True
     trusts_own_model: ClassVar[bool] = True
 
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+    def combine(self, models: Sequence[Vector]) -> Combination:
         point, shares = average_chosen(models, [0])
         for _ in range(self.iterations):
             distances = measure_distances(models, point)
@@ -200,29 +183,6 @@ class CentredClipping(RobustAggregator):
             pulls = compute_clip_factors(distances, radius) / len(models)
             point, shares = mix_models(models, max(0.0, 1 - pulls.sum()) * shares + pulls)
         return point, shares
-
-
-@dataclass(frozen=True)
-class CSPlus(RobustAggregator):
-    """Clipped gossip (CS+): clip each difference to a radius set by the nearest neighbours.
-
-    x_i <- x_i + sum_j W_ij clip(z_j - x_i, tau). tau is the largest distance within which the
-    neighbours weigh at most all weights less twice the `attackers` largest (CS+; Gaucher,
-    Dieuleveut, Hendrikx 2025).
-    """
-
-    trusts_own_model: ClassVar[bool] = True
-
-    def count_needed_neighbours(self, attackers: int) -> int:
-        return 2 * attackers + 1
-
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
-        distances = measure_distances(models[1:], models[0])
-        order = np.argsort(distances, kind="stable")
-        trusted = weights.sum() - 2 * np.sort(weights)[::-1][: self.attackers].sum()
-        inside = np.cumsum(weights[order]) <= trusted + WEIGHT_TOLERANCE
-        pulls = weights * compute_clip_factors(distances, distances[order][inside].max(initial=0))
-        return mix_models(models, np.append(1 - pulls.sum(), pulls))
 
 
 @dataclass(frozen=True)
@@ -234,7 +194,7 @@ class NearestNeighbourAveraging(RobustAggregator):
 
     trusts_own_model: ClassVar[bool] = True
 
-    def combine(self, models: Sequence[Vector], weights: Numbers) -> Combination:
+    def combine(self, models: Sequence[Vector]) -> Combination:
         order = np.argsort(measure_distances(models, models[0]), kind="stable")
         return average_chosen(models, order[: len(models) - self.attackers])
 

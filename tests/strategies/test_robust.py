@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -21,8 +20,8 @@ from p2pftl.strategies.server.fedavg import FedAvg
 from p2pftl.strategies.server.robust import RobustCloud
 from tests.toys import LAYOUT
 
-SYMMETRIC = ("median", "trimmed_mean", "krum", "multi_krum", "geometric_median", "nnm")
-NAMES = (*SYMMETRIC, "centred_clipping", "cs_plus", "nna")
+SYMMETRIC = ("median", "trimmed_mean", "krum", "geometric_median", "nnm")
+NAMES = (*SYMMETRIC, "centred_clipping", "nna")
 every = pytest.mark.parametrize("name", NAMES)
 CLOUD = np.random.default_rng(0).standard_normal((7, 30)).astype(np.float32)
 
@@ -31,18 +30,18 @@ def make_rule(name: str, attackers: int = 2, **keys: Any) -> Any:
     return find_policy("aggregator", name)(attackers, **keys)
 
 
-def make_updates(rows: Any, weights: Sequence[float] = ()) -> list[WeightedUpdate]:
-    weights = weights or [1 / (len(rows) + 1)] * len(rows)
+def make_updates(rows: Any) -> list[WeightedUpdate]:
+    weight = 1 / (len(rows) + 1)
     return [
         WeightedUpdate(f"t{k}", 0, SharedModel(np.array(row, np.float32, ndmin=1)), weight, 9, 0.0)
-        for k, (row, weight) in enumerate(zip(rows, weights, strict=True), 1)
+        for k, row in enumerate(rows, 1)
     ]
 
 
-def merge(rule: Aggregator, rows: Any, weights: Sequence[float] = ()) -> tuple[Vector, list[float]]:
+def merge(rule: Aggregator, rows: Any) -> tuple[Vector, list[float]]:
     """Merge `rows`, of which the first is the own model."""
     own = SharedModel(np.array(rows[0], np.float32, ndmin=1))
-    merged, given = rule.merge(own, make_updates(rows[1:], weights))
+    merged, given = rule.merge(own, make_updates(rows[1:]))
     return merged.vector, list(given.values())
 
 
@@ -52,11 +51,9 @@ def merge(rule: Aggregator, rows: Any, weights: Sequence[float] = ()) -> tuple[V
         (make_rule("median", 1), 3, [0, 1, 0, 0]),
         (make_rule("trimmed_mean", 1), 11 / 3, [1 / 3, 1 / 3, 1 / 3, 0]),
         (make_rule("krum", 1), 1, [1, 0, 0, 0]),  # scores 10, 5, 13, 52, 18058
-        (make_rule("multi_krum", 1), 11 / 4, [1 / 4, 1 / 4, 1 / 4, 0]),
         (make_rule("nnm", 1), 11 / 4, [1 / 4, 1 / 4, 1 / 4, 0]),
         (make_rule("nnm", 2), 4 / 3, [1 / 3, 1 / 3, 0, 0]),  # means 4/3, 4/3, 4/3, 11/3, 110/3
         (make_rule("nna", 2), 4 / 3, [1 / 3, 1 / 3, 0, 0]),
-        (make_rule("cs_plus", 1), 2, [1 / 5, 1 / 5, 3 / 35, 3 / 500]),  # radius 3
         (make_rule("centred_clipping", 1), 2, [1 / 5, 1 / 5, 3 / 35, 3 / 500]),
         (make_rule("centred_clipping", 1, radius=2), 7 / 5, [1 / 5, 2 / 15, 2 / 35, 1 / 250]),
     ],
@@ -83,14 +80,7 @@ def test_the_geometric_median_is_where_the_directions_to_all_models_cancel() -> 
     assert np.linalg.norm(pull) < 1e-4
 
 
-def test_cs_plus_counts_the_largest_weights_as_the_attackers() -> None:
-    # 0.7 - 2 * 0.3 leaves the nearest neighbour to set the radius
-    assert merge(make_rule("cs_plus", 1), [0, 1, 2, 3, 9], [0.1, 0.1, 0.2, 0.3])[
-        0
-    ] == pytest.approx([0.7])
-
-
-@pytest.mark.parametrize("name", ["trimmed_mean", "multi_krum", "cs_plus", "nna", "nnm"])
+@pytest.mark.parametrize("name", ["trimmed_mean", "nna", "nnm"])
 def test_without_attackers_these_rules_are_the_mean(name: str) -> None:
     mean = merge(WeightedMean(), CLOUD)[0]
     assert merge(make_rule(name, 0), CLOUD)[0] == pytest.approx(mean, abs=1e-6)
@@ -128,7 +118,7 @@ def test_two_huge_attacks_of_six_move_no_further_than_honest_models(
 @every
 def test_with_too_few_updates_the_own_model_stays_and_all_weights_are_zero(name: str) -> None:
     rule = make_rule(name)
-    needed = {"krum": 6, "multi_krum": 6, "cs_plus": 5}.get(name, 4)
+    needed = 6 if name == "krum" else 4
     assert (rule.count_possible_attackers(needed - 1), rule.count_possible_attackers(needed)) == (
         1,
         2,

@@ -7,8 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated
 
-import numpy as np
-
 from p2pftl import codes
 from p2pftl.errors import ScenarioError
 from p2pftl.params import ParameterLayout
@@ -27,7 +25,7 @@ class RobustCloud:
     them than the rule needs there is no answer. The share of each is the figure `weight_TWIN`.
 
     Attributes:
-        rule: median, trimmed_mean, krum, multi_krum or geometric_median, with its keys
+        rule: median, trimmed_mean, krum, nnm or geometric_median, with its keys
     """
 
     rule: Annotated[Aggregator, NestedPolicy("aggregator")] = field(default_factory=GeometricMedian)
@@ -39,7 +37,7 @@ class RobustCloud:
             raise ScenarioError(
                 codes.CONFLICTING_SETTINGS,
                 "`rule` must be a robust rule that needs no model of its own",
-                fix="allowed: geometric_median, krum, median, multi_krum, trimmed_mean",
+                fix="allowed: geometric_median, krum, median, nnm, trimmed_mean",
             )
 
     def discount_attackers(self, refused: int) -> RobustCloud:
@@ -55,7 +53,6 @@ class RobustCloud:
         names = sorted(name for name, upload in uploads.items() if upload.ranges == ranges)
         if len(names) <= rule.needed:
             return CoordinatorReply({}, memory)
-        weights = np.full(len(names) - 1, 1 / len(names))
-        merged, shares = rule.combine([uploads[name].values for name in names], weights)
+        merged, shares = rule.combine([uploads[name].values for name in names])
         figures = {f"weight_{name}": float(part) for name, part in zip(names, shares, strict=True)}
         return CoordinatorReply(dict.fromkeys(names, (merged,)), memory, metrics=figures)
