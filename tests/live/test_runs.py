@@ -35,6 +35,7 @@ KINDS: dict[str, dict[str, Any]] = {
     "secure": {"secure_aggregation": {"k": 2}},
     "lda": {"transfer": "head", "knowledge": "lda"},
     "gossip_lda": {"method": "gossip_lda"},
+    "robust": {"method": "gossip_robust", "training": {"batch": 4}},
     "exact": {"method": "gossip_exact", "topology": {"use": "line", "twins": 3}},
 }
 
