@@ -8,5 +8,5 @@ training: {lr: 0.1, epochs: 3}
 attacks: [{use: "own_attack:Scale", twins: [ct-01], factor: -5}]
 variants:  # without the update filter, which refuses this crude attack before any rule sees it
   mean: {update_filter: false}
-  nna: {update_filter: false, aggregator: nna}
+  nnm: {update_filter: false, aggregator: nnm}
   mine: {update_filter: false, aggregator: "own_aggregator:CentredClipping"}

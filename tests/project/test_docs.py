@@ -76,7 +76,7 @@ SKIPPED = {
     "p2pftl run scenarios/upgrade.yaml": "test_upgrade.py runs it, shortened",
     "python docs/upgrade.py": "takes 18 minutes",
     "python docs/privacy.py ../shared/data": "needs data that are not in the repository",
-    "python docs/robust.py": "takes 20 minutes",
+    "python docs/robust.py": "takes 20 minutes and needs data that are not in the repository",
     "p2pftl run scenarios/attack.yaml": "tests/attacks/test_scenarios.py runs it",
     "python docs/kernel_pairs.py ../shared/data/dicom_ct": (
         "needs data that are not in the repository"
