@@ -445,7 +445,7 @@ def new(
     if starter.note:
         print_text(f"note: {starter.note}")
     print_text(f"next: p2pftl plan {path}, then p2pftl run {path}")
-    print_text(f"or:   p2pftl compare {path} --methods gossip,fedavg,local,pooled")
+    print_text(f"or:   p2pftl compare {path} --methods {starter.method},fedavg,local,pooled")
     return 0
 
 

@@ -305,7 +305,9 @@ class RunState:
         """Return what is wrong with the validation scores or "", and if it degrades the run."""
         twins = self.plan.facts.get("twins", {}) if self.plan else {}
         samples = {name: facts.get("validation", 0) for name, facts in twins.items()}
-        return judge_validation(self._validation, self.metrics.leading, samples)
+        # No number of rounds improves a head that is computed from all records.
+        is_final = bool(self.records.last)
+        return judge_validation(self._validation, self.metrics.leading, samples, is_final=is_final)
 
     def list_warnings(self) -> list[str]:
         """Return the warnings about attacks, robust rules, and a short run that learnt nothing."""

@@ -35,7 +35,11 @@ class Skill(NamedTuple):
 
 
 def judge_validation(
-    history: Mapping[int, Scores], metric: Metric, samples: Mapping[str, int]
+    history: Mapping[int, Scores],
+    metric: Metric,
+    samples: Mapping[str, int],
+    *,
+    is_final: bool = False,
 ) -> tuple[str, bool]:
     """Return what is wrong with the last validation scores or "", and whether it degrades the run.
 
@@ -45,6 +49,7 @@ def judge_validation(
         history: scores of the honest twins, by round from 0
         metric: the leading metric
         samples: number of validation samples of each twin
+        is_final: whether more rounds would change nothing, so that chance degrades any run
     """
     if not history:
         return "", False
@@ -64,7 +69,8 @@ def judge_validation(
     if collapsed:
         return "the validation scores collapsed: the last models are far below earlier ones", True
     if at_chance:
-        return "the models are no better than chance on the validation data", last + 1 >= MIN_ROUNDS
+        degrades = is_final or last + 1 >= MIN_ROUNDS
+        return "the models are no better than chance on the validation data", degrades
     return "", False
 
 

@@ -78,6 +78,7 @@ class Starter:
         todo: what the user must add before it can run, "" if nothing
         note: an assumption that the user should check, "" if there is none
         install: the command that installs what its pretrained model needs, "" if nothing is missing
+        method: its method
     """
 
     path: Path
@@ -86,6 +87,7 @@ class Starter:
     todo: str = ""
     note: str = ""
     install: str = ""
+    method: str = "gossip"
 
 
 def write_starter(target: str, *, data: Path | None = None, force: bool = False) -> Starter:
@@ -130,7 +132,12 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
     missing = [] if found.use == "volumes" else list_missing_packages("pretrained")
     install = format_install_command(*missing) if missing else ""
     todo = _find_todo(found, table)
-    return Starter(path, found.found, table if found.table else None, todo, note, install)
+    written = table if found.table else None
+    return Starter(path, found.found, written, todo, note, install, _choose_method(found))
+
+
+def _choose_method(data: RecognisedData) -> str:
+    return "gossip_exact" if data.use == "volumes" else "gossip_lda"
 
 
 def _find_todo(data: RecognisedData, table: Path) -> str:
@@ -176,7 +183,7 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path) -> str:
     return Template(_read_template("starter_data.yaml")).substitute(
         name=path.stem,
         rounds=20 if is_segmented else 3,
-        method="gossip_exact" if is_segmented else "gossip_lda",
+        method=_choose_method(data),
         twins=twins,
         data="\n".join(lines),
         learning=_SEGMENTATION if is_segmented else _render_classifier(data),
