@@ -118,10 +118,10 @@ def outline_plan(plan: Plan) -> Outline:
     )
 
 
-def _describe_disclosure(scenario: Scenario) -> str:
+def _describe_disclosure(scenario: Scenario) -> tuple[str, ...]:
     """Return what the policies say that they reveal, for the operator's consent."""
     policies = scenario.knowledge, scenario.exchange
-    return "; ".join(filter(None, (getattr(policy, "disclosure", "") for policy in policies)))
+    return tuple(filter(None, (getattr(policy, "disclosure", "") for policy in policies)))
 
 
 def make_live_factory(

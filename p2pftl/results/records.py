@@ -36,18 +36,28 @@ class RecordTracker:
         heads, used = len({event.head for event in events}), sorted({e.used for e in events})
         who = format_count(len(events), "twin")
         records = f"{used[0]} to " * (len(used) > 1) + format_count(used[-1], "record")
-        parts = [f"{who} with {'one head' if heads == 1 else f'{heads} heads'}, from {records}"]
+        # The hash lets the sites of a live run compare their heads.
+        head = f"one head ({next(iter(events)).head[:8]})" if heads == 1 else f"{heads} heads"
+        parts = [f"{who} with {head}, from {records}"]
         if silent := {name for event in events for name in event.silent}:
             parts.append(f"{abbreviate_names(silent)} published nothing")
         return "; ".join([*parts, *filter(None, [self.describe_gaps()])])
 
     def describe_gaps(self) -> str:
         """Say who lacks whose records, "" if nobody does."""
-        gaps = {name: event.missing for name, event in self.last.items()}
-        if not (origins := set[str]().union(*gaps.values())):
+        lacking = sorted(name for name, event in self.last.items() if event.missing)
+        if not lacking:
             return ""
-        twins = abbreviate_names({name for name, missing in gaps.items() if missing})
-        return f"records of {abbreviate_names(origins)} are missing at {twins}"
+        missing = abbreviate_names({*self.last[lacking[0]].missing})
+        others = f", and records are missing at {format_count(len(lacking) - 1, 'more twin')}"
+        return f"{lacking[0]} has no record of {missing}" + others * (len(lacking) > 1)
+
+    def list_flaws(self, *, has_faults: bool) -> list[str]:
+        """Return why the heads are not what was asked for; scripted faults excuse gaps."""
+        if self.last and not any(event.used for event in self.last.values()):
+            return ["no record was published, so there is no head; lower min_patients"]
+        gaps = "" if has_faults else self.describe_gaps()
+        return [f"{gaps}; try more rounds or a longer pace.deadline"] if gaps else []
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entry `records` of summary.json."""

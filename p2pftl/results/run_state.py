@@ -484,7 +484,7 @@ class RunState:
             self.own_prior[event.twin] = event
 
     def _on_records_merged(self, event: events.RecordsMerged) -> None:
-        for finding in self.records.add(event):
+        for finding in () if event.twin in self.attackers else self.records.add(event):
             self._add_note(event.t, "warn", finding, kind=finding)
 
     def _on_secure_sum(

@@ -288,8 +288,7 @@ class RunFlaws:
         """Return one line for each flaw so far."""
         losses = self.conductor.degraded if self.conductor else ()
         doubts = [*self._doubts.reasons, *self._skips.reasons]
-        if not self._has_faults and (gaps := self.state.records.describe_gaps()):
-            doubts.append(f"{gaps}; try more rounds or a longer pace.deadline")
+        doubts += self.state.records.list_flaws(has_faults=self._has_faults)
         problem, degrades = self.state.judge_validation()
         if degrades:
             doubts.append(f"{problem} (docs/summary.md#runs-that-learn-nothing)")

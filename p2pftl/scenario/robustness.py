@@ -60,7 +60,8 @@ def describe_robustness(
     if not (rule or cloud_rule or scenario.attacks):
         return {}
     rounds, twins = _list_senders(scenario, topology), topology.names
-    tolerated, risks = [], [*_warn_of_attackers(scenario, rounds)]
+    # An exchange merges by no aggregator, and has a note of its own.
+    tolerated, risks = [], [] if scenario.exchange else [*_warn_of_attackers(scenario, rounds)]
     if rule:
         fewest = {name: min(len(senders[name]) for senders in rounds) for name in twins}
         for count in sorted(set(fewest.values())):

@@ -189,12 +189,16 @@ SCENARIO: dict[str, Any] = {
 }
 
 
-def write_pictures(folder: Path, seed: int, classes: Sequence[str] = ("healthy", "ill")) -> None:
+def write_pictures(
+    folder: Path, seed: int, classes: Sequence[str] = ("healthy", "ill"), *, learnable: bool = False
+) -> None:
     generator = np.random.default_rng(seed)
-    for name in classes:
+    for label, name in enumerate(classes):
         (folder / name).mkdir(parents=True)
         for number in range(6):
             pixels = generator.integers(0, 256, (16, 16), np.uint8)
+            if learnable:
+                pixels = pixels // 8 + 100 * label
             Image.fromarray(pixels).save(folder / name / f"{number}.png")
 
 

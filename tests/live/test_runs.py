@@ -60,7 +60,7 @@ def rehearse_and_simulate(folder: Path, scenario: dict[str, Any], *options: str)
 
 
 def make_scenario(folder: Path, **changes: Any) -> dict[str, Any]:
-    write_pictures(folder / "ct", 1)
+    write_pictures(folder / "ct", 1, learnable=True)
     return SCENARIO | {"rounds": 6, "data": SCENARIO["data"] | {"path": "ct"}} | changes
 
 
@@ -240,7 +240,7 @@ def test_a_stopped_node_continues_with_more_patients_and_damaged_events(tmp_path
 
 def test_a_site_below_its_least_number_of_patients_publishes_no_record(tmp_path: Path) -> None:
     for number in (1, 2, 3):
-        write_pictures(tmp_path / f"north/ct{number}", number)
+        write_pictures(tmp_path / f"north/ct{number}", number, learnable=True)
     for file in sorted((tmp_path / "north/ct2").glob("*/*.png"))[::2]:
         file.unlink()
     least = len([*(tmp_path / "north/ct2").glob("*/*.png")])

@@ -213,7 +213,8 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
         name = _look_up(scenario, "model", "use") or _look_up(scenario, "model", "backbone")
         rows.append(("model", f"{name}, with the weights in this file (SHA-256 {sha256})"))
     if knowledge := terms.outline.knowledge:
-        rows.append(("knowledge", f"{knowledge}, which may add class statistics to the parameters"))
+        rest = "" if terms.outline.disclosure else ", which may add statistics to the parameters"
+        rows.append(("knowledge", knowledge + rest))
     code = [
         name if name == key else f"{name} (SHA-256 {key})" for name, key in _list_code(file).items()
     ]
@@ -233,16 +234,19 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
         )
         if owners := _find_sum_owners(file.terms, cards, site):
             seen += f"; {', '.join(owners)} can subtract its own twins and see them singly"
+    what = "numbers in a message" if outline.disclosure else "model parameters per round"
     for name in site.config.seats:
         receivers = ", ".join(outline.receivers[name]) or "nobody"
-        yield f"{name}: up to {outline.shared:,} model parameters per round, to {receivers}, {seen}"
+        yield f"{name}: up to {outline.shared:,} {what}, to {receivers}, {seen}"
     if site.config.twins and outline.disclosure:
-        yield f"{outline.disclosure} (limits.min_patients is {site.config.limits.min_patients})"
+        yield from outline.disclosure
+        least = site.config.limits.min_patients
+        yield f"no statistics of a twin with fewer patients than limits.min_patients ({least})"
     if site.config.twins:
         yield "the number of training images, and progress, speed and errors, to all members"
         shares = site.config.limits.share_scores
         yield "test scores and confusion matrix, to all members" if shares else "no scores"
-        yield "no image, label, file name or private key"
+        yield "no image, label of an image, file name or private key"
     else:
         yield "this site's status, and the encrypted messages that it keeps for others"
 

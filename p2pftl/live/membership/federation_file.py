@@ -53,7 +53,7 @@ class Outline(Record):
     start_with: Count | None
     task: str = ""
     knowledge: str = ""
-    disclosure: str = ""
+    disclosure: tuple[str, ...] = ()
     secure_sum: tuple[Count, Amount] | None = None
 
     @property

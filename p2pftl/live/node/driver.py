@@ -215,7 +215,7 @@ class Driver:
         # A twin that is done is waited for no longer, but its last update is still merged.
         senders = {message.sender for message in self._held}
         reachable = presence.find_running() | (presence.find_done() & senders)
-        calls = iter([("handle", self._now, event, reachable)])
+        calls = iter([("handle", self._now, event, reachable, presence.find_serving())])
         step: Step = await self._wait_for_disk(lambda: self.host.call(*next(calls, ("flush",))))
         self._busy_seconds += time.monotonic() - began
         for message in step.sent:

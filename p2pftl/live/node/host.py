@@ -127,8 +127,13 @@ class Host:
         assert isinstance(self.peer, Twin)
         self._outcome = self.peer.train()
 
-    def handle(self, now: float, first: io.Input | Arrival, reachable: Set[str]) -> Step:
+    def handle(
+        self, now: float, first: io.Input | Arrival, reachable: Set[str], serving: Set[str]
+    ) -> Step:
         """Process one input. A message counts as delivered now if its receiver is `reachable`.
+
+        Args:
+            serving: twins that are done, and still answer the messages of an `exchange`
 
         Raises:
             CheckpointError: E509 if the disk is full; call `flush` until it succeeds
@@ -148,7 +153,9 @@ class Host:
             for output in peer.handle(now, inputs.popleft()):
                 match output:
                     case io.Send():
-                        inputs.append(self._queue_message(output, step, reachable))
+                        is_request = peer.settings.exchange and output.header.kind != "update"
+                        there = reachable | serving if is_request else reachable
+                        inputs.append(self._queue_message(output, step, there))
                     case io.SetTimer():
                         step.timers.append(output)
                     case io.StartTraining():

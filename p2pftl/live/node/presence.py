@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass
 
 from p2pftl.live.membership.federation_file import Outline
@@ -18,11 +19,15 @@ class Presence:
     board: StatusBoard
     outline: Outline
 
-    def find_running(self) -> set[str]:
+    def find_running(self, states: Container[str] = RUNNING) -> set[str]:
         """Return the participants that can take a message and will send one."""
         sites = filter(self.board.is_present, self.board.members.cards)
         statuses = filter(None, map(self.board.get_status, sites))
-        return {n for s in statuses for n, twin in s.twins.items() if twin.state in RUNNING}
+        return {n for s in statuses for n, twin in s.twins.items() if twin.state in states}
+
+    def find_serving(self) -> set[str]:
+        """Return the twins that are done, but whose site is present: they can still reply."""
+        return self.find_running(("done",))
 
     def find_done(self) -> set[str]:
         """Return the twins that have finished their rounds, whether or not they are present."""

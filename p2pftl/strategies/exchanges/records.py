@@ -41,6 +41,7 @@ from p2pftl.requirements import Requires
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.exchanges.record_store import Key, RecordStore, Stamp
 from p2pftl.strategies.knowledge.lda import LdaHead, LdaTask
+from p2pftl.strategies.partners import AllNeighbours, NoPartners
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -68,7 +69,9 @@ class Records:
     under_attack: ClassVar[str] = (
         "impossible records are excluded; suspects are left out only with exchange.suspects: drop"
     )
-    disclosure: ClassVar[str] = "every member gets this site's own statistics, not only a sum"
+    disclosure: ClassVar[str] = (
+        "these statistics and the log loss on held-out patients, to all members, not only in a sum"
+    )
     requires: ClassVar[tuple[Requires, ...]] = (
         Requires(
             "knowledge",
@@ -81,6 +84,18 @@ class Records:
             lambda transfer: isinstance(transfer, Head),
             "records of different twins add up only if their features are frozen",
             "use transfer: head, or method: gossip_exact to train the network",
+        ),
+        Requires(
+            "pace",
+            lambda pace: pace.lockstep,
+            "a twin must wait for the records before it ends, but this pace never waits",
+            "use pace: synchronous; records are passed on at once in any case",
+        ),
+        Requires(
+            "partners",
+            lambda partners: isinstance(partners, AllNeighbours | NoPartners),
+            "each record travels once in any case, and fewer partners only delay it",
+            "use partners: all",
         ),
         Requires("device.adapt", 0, "records add up only if no twin adapts its features"),
         Requires("fine_tune", 0, "the head of the records is computed, not trained"),
@@ -117,7 +132,8 @@ class Records:
             " each edge, but no checks of single sites and no calibration): use method:"
             " gossip_exact with transfer: head and knowledge: lda"
         )
-        small = records + 2 * edges * (rounds + 2 * hops)
+        waves = 1 + min(rounds, 2)  # the statistics, the first calibration and the last
+        small = (waves - 1) * records + 2 * edges * (rounds + waves * hops)
         return ExchangeCost(records, small, hops, description, (advice,) * (twins > MANY_TWINS))
 
 
@@ -139,7 +155,7 @@ class RecordExchange(Exchange):
         self.overdue: set[Key] = set()  # asked of every peer that has them
         self.served: dict[tuple[str, Key], tuple[int, Stamp, float]] = {}
         self.answered: dict[str, tuple[int, int]] = {}  # incarnation and round, by peer
-        self.has_news = self.is_waiting = False
+        self.has_news = self.is_waiting = self.is_extended = False
         self._pooled: tuple[object, Verdict, Vector] | None = None
 
     @property
@@ -148,14 +164,14 @@ class RecordExchange(Exchange):
 
     def save_state(self) -> Any:
         asked, served = list(self.asked.items()), list(self.served.items())
-        flags = self.has_news, self.is_waiting
+        flags = self.has_news, self.is_waiting, self.is_extended
         return self.store.save_state(), asked, served, self.overdue, self.answered, flags
 
     def load_state(self, saved: Any) -> None:
         records, asked, served, self.overdue, self.answered, flags = saved
         self.store.load_state(records)
         self.asked, self.served = dict(asked), dict(served)
-        self.has_news, self.is_waiting = flags
+        self.has_news, self.is_waiting, self.is_extended = flags
 
     # ------------------------------------------------------------------ anti-entropy
 
@@ -263,10 +279,11 @@ class RecordExchange(Exchange):
         is_silent = current.receives_only or not own.any()
         self._publish(now, STATISTICS, EMPTY_VECTOR if is_silent else own)
 
-    def _publish_calibration(self, now: float) -> None:
+    def _publish_calibration(self, now: float) -> bool:
+        """Calibrate on the records held, unless that is done; return whether it was not."""
         twin, basis = self.twin, self._hash_statistics()
         if self._is_calibrated(twin.name, basis):
-            return
+            return False
         verdict, total = self._pool_statistics()
         values = np.zeros(self._classes * (1 + len(INVERSE_TEMPERATURES)), np.float32)
         # While it withholds new studies, its record is not that of its present images.
@@ -274,6 +291,7 @@ class RecordExchange(Exchange):
             number, data = twin.get_round().number, twin.get_data()
             values = self.task.measure_losses(twin.vector, number, data, total, weight).ravel()
         self._publish(now, CALIBRATION, np.concatenate((basis, values)))
+        return True
 
     def _publish(self, now: float, part: int, values: Vector) -> None:
         # With the time in it, a site that is restored from a backup signs no version twice.
@@ -282,8 +300,12 @@ class RecordExchange(Exchange):
 
     def _hash_statistics(self) -> Vector:
         stamps = {origin: r.stamp[1] for origin, r in self.store.select(STATISTICS).items()}
-        digest = hashlib.sha256(repr(stamps).encode()).digest()
+        # A calibration of the last round also tells that its twin publishes no further version.
+        digest = hashlib.sha256(repr((stamps, self._is_last_round())).encode()).digest()
         return np.frombuffer(digest[:BASIS_VALUES], np.uint8).astype(np.float32)
+
+    def _is_last_round(self) -> bool:
+        return self.twin.get_round().number + 1 >= self.twin.settings.rounds
 
     def _is_calibrated(self, origin: str, basis: Vector) -> bool:
         record = self.store.records.get((origin, CALIBRATION))
@@ -309,15 +331,20 @@ class RecordExchange(Exchange):
         self.store.drop_former_members()
         self._drop_answered()
         is_due = not current.degree or (now >= current.closes and not has_arrived)
-        if not is_due and (self.asked or self._list_missing()):
+        if not (is_due or self.is_extended) and (self.asked or self._list_missing()):
             return
-        self._publish_calibration(now)
+        is_new = self._publish_calibration(now)
         if self.has_news:
             self._announce(now)
         # Only at the end: a twin that has gone on calibrates again in its next round.
-        if not is_due and current.number + 1 >= twin.settings.rounds:
-            basis = self._hash_statistics()
-            if not all(self._is_calibrated(name, basis) for name in self.store.select(STATISTICS)):
+        if self._is_last_round():
+            if is_due and is_new and not self.is_extended and current.degree:
+                # The others calibrate only now too, so it takes a second deadline.
+                current.closes = twin.settings.pace.closing_time(now, all_received=False)
+                self.is_extended, is_due = True, False
+                twin.emit(io.SetTimer(current.closes, io.Deadline(current.number)))
+            basis, origins = self._hash_statistics(), self.store.select(STATISTICS)
+            if not is_due and not all(self._is_calibrated(name, basis) for name in origins):
                 return
         self._merge(now)
 
@@ -329,8 +356,7 @@ class RecordExchange(Exchange):
     def _pool_statistics(self) -> tuple[Verdict, Vector]:
         """Return the verdict on the records, and their sum in the order of their origins."""
         settings, records = self.twin.settings, self.store.select(STATISTICS)
-        is_last = self.twin.get_round().number + 1 >= settings.rounds
-        tests = self._drops_suspects or is_last or not self._list_missing()
+        tests = self._drops_suspects or self._is_last_round() or not self._list_missing()
         key = tests, [(n, r.stamp, settings.max_samples.get(n)) for n, r in records.items()]
         if self._pooled is None or self._pooled[0] != key:
             published = {name: r for name, r in records.items() if len(r.values)}
@@ -367,6 +393,7 @@ class RecordExchange(Exchange):
         conflicts = dict.fromkeys(self.store.select(self.store.conflict), EQUIVOCATION)
         records = self.store.select(STATISTICS)
         shares = {name: share for name, share in verdict.shares.items() if name != twin.name}
+        is_alone = isinstance(twin.settings.partners, NoPartners)
         twin.emit(
             events.Merged(
                 t=now, twin=twin.name, round=current.number, weights=shares, staleness=0.0
@@ -380,7 +407,7 @@ class RecordExchange(Exchange):
                 head=hashlib.sha256(merged.tobytes()).hexdigest()[:16],
                 temperature=temperature,
                 used=len(verdict.weights),
-                missing=tuple(self._list_missing()) if current.degree else (),
+                missing=() if is_alone else tuple(self._list_missing()),
                 silent=tuple(name for name, record in records.items() if not len(record.values)),
                 excluded={**verdict.refused, **conflicts},
                 suspects=verdict.suspects,

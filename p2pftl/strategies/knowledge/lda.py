@@ -54,8 +54,9 @@ class StatisticsHead(ParameterExtension):
     prefix = "lda."
     share_model = uses_embeddings = has_closed_form_head = True
     disclosure = (
-        "class statistics of the embeddings: those of a site with fewer images than features"
-        " reveal the span of its embeddings, and those of a class with one image its embedding"
+        "images per class, and sums of their embeddings and of the embeddings' outer products;"
+        " with fewer images than features these reveal the span of the embeddings, and with one"
+        " image of a class its embedding"
     )
     min_patients: int
     min_images_per_class: int
@@ -214,11 +215,11 @@ class LdaTask(StatisticsTask[LdaHead]):
             own = merged if data.adapt else self._compute_statistics(model, round, data)
             return replace(result, vector=np.concatenate((model, own)))
         own = self.compute_frozen_statistics(vector, round, data)
+        loss = float(self.score(vector, "train", data, round)["loss"])  # of the last merged head
         state = {"statistics": zlib.crc32(own.data)}
         has_changed = state["statistics"] != (optimizer_state or {}).get("statistics")
         if has_changed or round < self.exact_rounds:
             vector = np.concatenate((self.split_vector(vector)[0], own))
-        loss = float(self.score(vector, "train", data, round)["loss"])
         return LocalTrainingResult(vector, loss, 0, 0, 0.0, state)
 
     def compute_frozen_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:

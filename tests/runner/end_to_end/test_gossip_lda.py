@@ -28,8 +28,8 @@ SCENARIO: dict[str, Any] = {
 }
 
 
-def run(folder: Path, *options: str, **changes: Any) -> Ran:
-    write_pictures(folder / "ct", 1, ("a", "b", "c"))
+def run(folder: Path, *options: str, learnable: bool = True, **changes: Any) -> Ran:
+    write_pictures(folder / "ct", 1, ("a", "b", "c"), learnable=learnable)
     return here(write_scenario(folder, SCENARIO, **changes), *options, out=folder / "run")
 
 
@@ -57,6 +57,14 @@ def test_a_run_that_ends_without_all_records_is_degraded(tmp_path: Path) -> None
     assert "ct-04" in ran.summary["records"]["ct-01"]["missing"]
 
 
+def test_one_round_at_chance_is_degraded(tmp_path: Path) -> None:
+    assert run(tmp_path, learnable=False).summary["status"] == "degraded"
+
+
+def test_a_run_without_any_record_is_degraded(tmp_path: Path) -> None:
+    assert run(tmp_path, knowledge={"min_patients": 1000}).summary["status"] == "degraded"
+
+
 @pytest.mark.parametrize(
     "change",
     [
@@ -67,6 +75,8 @@ def test_a_run_that_ends_without_all_records_is_degraded(tmp_path: Path) -> None
         {"gate": "watch"},
         {"codec": "half"},
         {"device": {}},
+        {"pace": "asynchronous"},
+        {"partners": "pairs"},
     ],
     ids=str,
 )

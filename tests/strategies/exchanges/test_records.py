@@ -31,7 +31,7 @@ from p2pftl.rng import make_generator
 from p2pftl.strategies.exchanges.record_store import HEAD_BYTES, RecordStore
 from p2pftl.strategies.exchanges.records import EQUIVOCATION, RecordExchange, Records
 from p2pftl.strategies.knowledge.lda import LdaHead, LdaTask
-from p2pftl.strategies.pace import Asynchronous, Synchronous
+from p2pftl.strategies.pace import Synchronous
 from p2pftl.world.incidents import Absences, Crash, Join, Outage, Partition
 from p2pftl.world.links import Link
 from p2pftl.world.topologies import Complete, ErdosRenyi, Exponential, Line, Ring, Star
@@ -199,10 +199,9 @@ def make_storm(seed: int, **settings: Any) -> Sites:
     return make_sites(incidents=incidents, link=link, seed=seed, **settings)
 
 
-@pytest.mark.parametrize("pace", [Synchronous(2.0), Asynchronous()], ids=["sync", "async"])
 @pytest.mark.parametrize("seed", keep_fast(range(1, 22), 1))
-def test_faults_only_delay_the_pooled_head(seed: int, pace: Any, tmp_path: Path) -> None:
-    run = make_storm(seed, pace=pace)
+def test_faults_only_delay_the_pooled_head(seed: int, tmp_path: Path) -> None:
+    run = make_storm(seed)
     outcome = play(run, tmp_path, shuffle=seed)
     assert any(event.lost for event in outcome.of(events.MessageSent))
     assert_pooled(outcome, draw_all(run))
@@ -233,6 +232,17 @@ def test_a_new_version_replaces_the_old_one(tmp_path: Path) -> None:
     outcome = play(run, tmp_path)
     assert_pooled(outcome, [*draw_all(run, but="ct-02"), draw_site("ct-02", 45)])
     assert count_records(outcome) == 8 * 7 + 7
+
+
+def test_a_version_of_the_last_round_reaches_the_farthest_twin(tmp_path: Path) -> None:
+    studies = {"ct-01": lambda round: draw_site("ct-01", 20 + round)}
+    run = make_sites(Line(twins=6), studies=studies, rounds=3)
+    assert_pooled(play(run, tmp_path), [*draw_all(run, but="ct-01"), draw_site("ct-01", 22)])
+
+
+def test_one_round_gives_one_head_although_a_member_never_comes(tmp_path: Path) -> None:
+    run = make_sites(incidents=[Join("ct-01", 500.0)], rounds=1)
+    assert_pooled(play(run, tmp_path), draw_all(run, but="ct-01"), but="ct-01")
 
 
 def test_a_small_site_publishes_nothing_and_gets_the_head_of_the_others(tmp_path: Path) -> None:
