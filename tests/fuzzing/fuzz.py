@@ -198,6 +198,8 @@ def _vary_toy(toy: Toy, generator: np.random.Generator) -> Toy:
         settings = replace(settings, mixing=Similarity())
     if isinstance(settings.pace, Synchronous) and generator.random() < 0.3:
         settings = replace(settings, pace=replace(settings.pace, witnesses=2))
+    if settings.exchange:  # a tree refuses more samples than a twin can have
+        settings = replace(settings, max_samples=dict.fromkeys(settings.everyone, NormTask.samples))
     coordinator = choose(generator, (*OTHER_COORDINATORS, *5 * [toy.coordinator]))
     return replace(toy, settings=settings, task=NormTask, coordinator=coordinator)
 
