@@ -215,8 +215,7 @@ def score_twin_model(
         metrics = drop_overflows(task.score(vector, split, studies, round))
         predictions, own_predictions = metrics.pop("answers", None), None
         known = {"own": metrics.pop("own_test", None)}
-        if comparison := metrics.pop("own_prior", None):
-            yield OwnPriorCompared(t=t, twin=name, round=round, **comparison)
+        comparison = metrics.pop("own_prior", None)
         for metric in settings.metrics if metrics else ():
             if metric.test and split == "test":
                 scores = known.get(metric.test) or task.score(
@@ -224,9 +223,11 @@ def score_twin_model(
                 )
                 metrics[metric.key] = drop_overflows(scores).get(metric.tested_key)
                 if metric.test == "own":
-                    own_predictions = scores.get("answers")
+                    own_predictions, comparison = scores.get("answers"), scores.get("own_prior")
             elif metric.test and metric is settings.metrics.leading:
                 metrics[metric.key] = metrics.get(metric.tested_key)  # it chooses the best model
+        if comparison:
+            yield OwnPriorCompared(t=t, twin=name, round=round, **comparison)
         if metrics:
             yield Scored(t=t, twin=name, round=round, split=split, metrics=metrics)
         if (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from typing import Any
 
 from p2pftl.events import RecordsMerged
@@ -52,12 +52,26 @@ class RecordTracker:
         others = f", and records are missing at {format_count(len(lacking) - 1, 'more twin')}"
         return f"{lacking[0]} has no record of {missing}" + others * (len(lacking) > 1)
 
-    def list_flaws(self, *, has_faults: bool) -> list[str]:
-        """Return why the heads are not what was asked for; scripted faults excuse gaps."""
-        if self.last and not any(event.used for event in self.last.values()):
+    @property
+    def suspects(self) -> set[str]:
+        """The twins that some twin excludes or suspects."""
+        return {name for e in self.last.values() for name in (*e.excluded, *e.suspects)}
+
+    def list_flaws(self, models: Set[str], *, has_faults: bool) -> list[str]:
+        """Return why the heads are not what was asked for; scripted faults excuse gaps.
+
+        Args:
+            models: hashes of the final models of the twins that exchange records, at all sites
+        """
+        if not self.last:
+            return []
+        if not any(event.used for event in self.last.values()):
             return ["no record was published, so there is no head; lower min_patients"]
-        gaps = "" if has_faults else self.describe_gaps()
-        return [f"{gaps}; try more rounds or a longer pace.deadline"] if gaps else []
+        problem = self.describe_gaps()
+        if not problem and len(models) > 1 and not any(e.dropped for e in self.last.values()):
+            problem = "the twins ended with different heads, as a record came after a last round"
+        fix = "try more rounds, live.round_seconds or a longer pace.deadline"
+        return [f"{problem}; {fix}"] if problem and not has_faults else []
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entry `records` of summary.json."""
@@ -74,6 +88,6 @@ def _describe(event: RecordsMerged) -> Iterator[str]:
     for origin in event.suspects:
         fate = "it is left out" if event.dropped else "exchange.suspects: drop leaves it out"
         yield (
-            f"{origin} is a suspect: the other sites predict each other better without its record."
-            f" It may have wrong labels or an unlike scanner, or be an attacker; {fate}"
+            f"{origin} is a suspect: the other sites predict each other better without its record,"
+            f" by chance, wrong labels, an unlike scanner or an attack; {fate}"
         )

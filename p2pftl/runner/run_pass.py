@@ -277,6 +277,7 @@ class RunFlaws:
             distils=scenario.knowledge is not None,
         )
         self._has_faults = bool(scenario.attacks or self._exchange.has_incidents)
+        self._gossips = scenario.gossips
         self._skips = RoundCheck(list_attackers(scenario.attacks))
         self.state = state
         self.sinks: list[EventSink] = [self._diverged, self._exchange, self._doubts]
@@ -288,7 +289,8 @@ class RunFlaws:
         """Return one line for each flaw so far."""
         losses = self.conductor.degraded if self.conductor else ()
         doubts = [*self._doubts.reasons, *self._skips.reasons]
-        doubts += self.state.records.list_flaws(has_faults=self._has_faults)
+        models = {row.model for row in self.state.rows.values() if row.model and self._gossips}
+        doubts += self.state.records.list_flaws(models, has_faults=self._has_faults)
         problem, degrades = self.state.judge_validation()
         if degrades:
             doubts.append(f"{problem} (docs/summary.md#runs-that-learn-nothing)")

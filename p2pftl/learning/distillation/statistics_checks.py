@@ -31,6 +31,7 @@ ROUNDING = 3e-7  # of float32 statistics, as a share of their trace
 LENGTH_RATIO = 16  # by which the mean square of a site's embeddings may differ from the median
 CAP_RATIO = 2
 LEAST_GAIN = 0.03  # of the others' balanced error, for each suspect
+LEAST_ERRORS = 8  # by which they must fall too: with few images, a share falls by chance
 MAX_SUSPECTS = 2
 MAX_CANDIDATES = 10  # for pairs of suspects; all pairs would take n^3 / 6 solves
 
@@ -206,7 +207,8 @@ class _LeaveOut:
         fewer = np.delete(self._errors, suspects, 0) - self._count_errors(suspects)
         counts = np.delete(self._counts, suspects, 0).sum(0)
         gain = (fewer.sum(0)[counts > 0] / counts[counts > 0]).mean()
-        return float(gain - LEAST_GAIN * len(suspects))
+        least = max(LEAST_GAIN, LEAST_ERRORS / counts.sum())
+        return float(gain - least * len(suspects))
 
     def _count_errors(self, suspects: tuple[int, ...]) -> Array:
         """Return the expected errors [other sites, classes], if embeddings are normal."""

@@ -132,7 +132,8 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
     lead = make_tag("p", escape_text(narrative.describe_setup(history)), class_="lead") + make_tag(
         "p", escape_text(narrative.describe_outcome(document)), class_="lead"
     )
-    if attacks := narrative.describe_attacks(report.facts, history.last_state.suspicion.suspects):
+    suspects = history.last_state.suspicion.suspects | history.last_state.records.suspects
+    if attacks := narrative.describe_attacks(report.facts, suspects):
         lead += make_tag("p", escape_text(attacks), class_="lead")
     if tolerated := history.last_state.robustness.get("tolerates"):
         text = f"Merging: {'; '.join(tolerated)}. That bounds their harm, and does not remove it."

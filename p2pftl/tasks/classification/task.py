@@ -44,8 +44,8 @@ class ClassificationTask(NetworkLearner):
         """Return the metrics of `vector`; outputs of layers frozen in `round` may be cached.
 
         The test split also gives the predictions, and so does the own one where they differ.
-        With `own_test_rows` it holds the metrics of the own one too, as "own_test", and what the
-        prior changes there, as "own_prior".
+        With `own_test_rows` it holds the metrics of the own one too, as "own_test". Those of the
+        own site hold what the prior changes, as "own_prior".
         """
         cohort = self.cohort(split, data)
         if len(cohort) == 0:
@@ -66,12 +66,15 @@ class ClassificationTask(NetworkLearner):
             log_priors=log_priors,
         )
         metrics = flatten_score(score)
-        if split == "test" and (rows := list(self.own_test_rows)):
-            if len(self.cohort("own_test", data)):  # so that no image is run twice
-                metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
-            if self.recipe.own_prior:
-                labels = self.cohort(split, data).labels[rows]
-                metrics["own_prior"] = self._compare_priors(logits[rows], labels, data)
+        rows = list(self.own_test_rows) if split == "test" else []
+        has_own_test = bool(rows) and len(self.cohort("own_test", data)) > 0
+        if has_own_test:  # so that no image is run twice
+            metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
+        # At a site of a live run, all test images are its own.
+        is_own = split == "own_test" or (rows and not has_own_test)
+        if is_own and self.recipe.own_prior:
+            labels = self.cohort(split, data).labels.copy()
+            metrics["own_prior"] = self._compare_priors(logits, labels, data)
         return metrics
 
     def _compare_priors(
