@@ -32,7 +32,7 @@ def test_a_cloud_finds_the_lda_head_of_all_images_in_one_place() -> None:
             np.concatenate(
                 (
                     np.full(2, rows.start, np.float32),
-                    compute_class_statistics(embeddings[rows], labels[rows], CLASSES, 1),
+                    compute_class_statistics(embeddings[rows], labels[rows], CLASSES),
                 )
             ),
             ((0, LAYOUT.size),),
@@ -41,7 +41,7 @@ def test_a_cloud_finds_the_lda_head_of_all_images_in_one_place() -> None:
         for name, rows in parts.items()
     }
     (answer,) = FedAvg().aggregate(uploads, LAYOUT, {}).models["a"]
-    pooled = compute_class_statistics(embeddings, labels, CLASSES, 1)
+    pooled = compute_class_statistics(embeddings, labels, CLASSES)
     for found, expected in zip(
         fit_linear_discriminant(answer[2:], CLASSES, 0.1),
         fit_linear_discriminant(pooled, CLASSES, 0.1),
