@@ -78,7 +78,7 @@ def measure_head(series: str, twins: int, folder: Path, executor: str) -> dict[s
     Raises:
         RuntimeError: see `check_heads`
     """
-    work = Workload(twins=twins, rounds=1, images=16, side=32, signal=8)
+    work = Workload(twins=twins, rounds=1, images=16, side=32, signal=64)
     with tempfile.TemporaryDirectory(dir=folder) as name:
         place = Path(name)
         archive, cache, run = place / "images.npz", place / "cache", place / measure.RUN_FOLDER
