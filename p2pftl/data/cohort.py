@@ -165,7 +165,7 @@ class Cohort:
     def __len__(self) -> int:
         return len(self.labels)
 
-    def number_patients(self) -> npt.NDArray[np.int64]:
+    def get_patients(self) -> npt.NDArray[np.int64]:
         """Return `patients`, [N]; without them every image counts as one."""
         return np.arange(len(self)) if self.patients is None else self.patients
 

@@ -244,9 +244,9 @@ def _solve_width(size: int, classes: int) -> int:
 
 def count_classes(layout: ParameterLayout) -> int:
     """Return the number of classes of a model with this layout."""
-    return _last_weight_shape(layout)[0]
+    return get_last_weight_shape(layout)[0]
 
 
-def _last_weight_shape(layout: ParameterLayout) -> tuple[int, ...]:
+def get_last_weight_shape(layout: ParameterLayout) -> tuple[int, ...]:
     """Return the shape of the last weight: [classes, width], or [classes, width, 1, 1]."""
     return [shape for shape in layout.shapes if len(shape) > 1][-1]

@@ -34,6 +34,7 @@ _STAMP = struct.Struct(">Q16s")
 HEAD_BYTES = _SIGNED.size + SIGNATURE_BYTES
 NO_STAMP: Stamp = 0, bytes(16)
 _CONFLICT_STAMP: Stamp = 1, bytes(16)  # any proof is as good as another
+_WANTED: Stamp = 1, bytes(16)  # in a request
 
 
 @dataclass(frozen=True)
@@ -159,7 +160,7 @@ class RecordStore:
 
     def pack_inventory(self, keys: Sequence[Key] | None = None) -> Bytes:
         """Return the stamps of all records held; with `keys`, mark only these, as a request."""
-        marked = None if keys is None else dict.fromkeys(keys, _CONFLICT_STAMP)
+        marked = None if keys is None else dict.fromkeys(keys, _WANTED)
         stamps = (
             self.get_stamp(key) if marked is None else marked.get(key, NO_STAMP)
             for key in self._iterate_keys()

@@ -39,7 +39,7 @@ from p2pftl.protocol.twin import NO_PAYLOAD, Twin
 from p2pftl.protocol.twin_parts import Exchange
 from p2pftl.requirements import Requires
 from p2pftl.strategies.aggregators import WeightedMean
-from p2pftl.strategies.exchanges.record_store import Key, RecordStore, Stamp
+from p2pftl.strategies.exchanges.record_store import Key, Record, RecordStore, Stamp
 from p2pftl.strategies.knowledge.lda import LdaHead, LdaTask
 from p2pftl.strategies.partners import AllNeighbours, NoPartners
 
@@ -156,6 +156,7 @@ class RecordExchange(Exchange):
         self.served: dict[tuple[str, Key], tuple[int, Stamp, float]] = {}
         self.answered: dict[str, tuple[int, int]] = {}  # incarnation and round, by peer
         self.has_news = self.is_waiting = self.is_extended = False
+        self._verified: Record  # from `check` to `receive`, so that a record is hashed once
         self._pooled: tuple[object, Verdict, Vector] | None = None
 
     @property
@@ -184,7 +185,7 @@ class RecordExchange(Exchange):
     def check(self, update: ReceivedUpdate) -> None:
         kind, payload = update.header.kind, update.payload.raw
         if kind == "record":
-            self._received = self.store.read(payload)
+            self._verified = self.store.read(payload)
         elif kind in KINDS:
             self.store.read_inventory(payload)
         elif len(payload):
@@ -202,7 +203,7 @@ class RecordExchange(Exchange):
             for key in self.store.read_inventory(payload):
                 self._serve(now, header.sender, header.incarnation, key)
         elif header.kind == "record":
-            self.has_news |= self.store.add(self._received)
+            self.has_news |= self.store.add(self._verified)
             self._drop_answered()
             if self.has_news and not self.asked:
                 self._announce(now)

@@ -18,10 +18,10 @@ from p2pftl.learning.distillation.class_statistics import (
     ABSENT_CLASS_BIAS,
     CALIBRATION_FOLDS,
     ShrinkageTarget,
-    _last_weight_shape,
     compute_class_statistics,
     fit_linear_discriminant,
     get_class_counts,
+    get_last_weight_shape,
     get_statistics_shapes,
     set_head_from_statistics,
     sum_log_losses,
@@ -79,7 +79,7 @@ class StatisticsHead(ParameterExtension):
         """Return `model` with the head that follows from the statistics; unchanged without any."""
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        classes, width = _last_weight_shape(layout)[:2]
+        classes, width = get_last_weight_shape(layout)[:2]
         shapes = zip(
             ("sum", "product", "count"), get_statistics_shapes(classes, width), strict=True
         )
@@ -153,7 +153,7 @@ class StatisticsTask(ExtendedParametersTask[P]):
     def select_rows(self, images: Cohort) -> npt.NDArray[np.bool_]:
         """Return which of the twin's training images its statistics may hold, [images]."""
         is_allowed = np.bincount(images.labels)[images.labels] >= self.policy.min_images_per_class
-        patients = len(np.unique(images.number_patients()[is_allowed]))
+        patients = len(np.unique(images.get_patients()[is_allowed]))
         return is_allowed & (patients >= self.policy.min_patients)
 
     def compute_own_statistics(
@@ -245,7 +245,7 @@ class LdaTask(StatisticsTask[LdaHead]):
         views = [
             self.task.embed_images(model, v, round, data)[rows] for v in self._list_views(data)
         ]
-        labels, patients = cohort.labels[rows], cohort.number_patients()[rows]
+        labels, patients = cohort.labels[rows], cohort.get_patients()[rows]
         # Ordered by class, so that each fold gets patients of each class.
         _, first, inverse = np.unique(patients, return_index=True, return_inverse=True)
         folds = labels[first].argsort(kind="stable").argsort()[inverse] % CALIBRATION_FOLDS

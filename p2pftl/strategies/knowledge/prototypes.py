@@ -12,8 +12,8 @@ from annotated_types import Ge, Interval
 
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.class_statistics import (
-    _last_weight_shape,
     count_classes,
+    get_last_weight_shape,
 )
 from p2pftl.learning.distillation.extension import ParameterExtension
 from p2pftl.learning.distillation.interfaces import (
@@ -91,7 +91,7 @@ class Prototypes(ParameterExtension):
         return PrototypeLoss(student.model, student.vector, teachers[0].vector, self.weight)
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        classes, width = _last_weight_shape(layout)[:2]
+        classes, width = get_last_weight_shape(layout)[:2]
         return self.make_layout(layout, {"sum": (classes, width), "count": (classes,)}, "sum")
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
