@@ -190,12 +190,17 @@ SCENARIO: dict[str, Any] = {
 
 
 def write_pictures(
-    folder: Path, seed: int, classes: Sequence[str] = ("healthy", "ill"), *, learnable: bool = False
+    folder: Path,
+    seed: int,
+    classes: Sequence[str] = ("healthy", "ill"),
+    *,
+    learnable: bool = False,
+    count: int = 6,
 ) -> None:
     generator = np.random.default_rng(seed)
     for label, name in enumerate(classes):
         (folder / name).mkdir(parents=True)
-        for number in range(6):
+        for number in range(count):
             pixels = generator.integers(0, 256, (16, 16), np.uint8)
             if learnable:
                 pixels = pixels // 8 + 100 * label

@@ -239,10 +239,12 @@ def test_a_stopped_node_continues_with_more_patients_and_damaged_events(tmp_path
 
 
 def test_a_site_below_its_least_number_of_patients_publishes_no_record(tmp_path: Path) -> None:
-    for number in (1, 2, 3):
-        write_pictures(tmp_path / f"north/ct{number}", number, learnable=True)
-    for file in sorted((tmp_path / "north/ct2").glob("*/*.png"))[::2]:
-        file.unlink()
+    # The site's random key draws the split, so ct-01 and ct-03 need many more than the least.
+    for number, count in ((1, 30), (2, 3), (3, 30)):
+        write_pictures(tmp_path / f"north/ct{number}", number, learnable=True, count=count)
+    # At one site, equal file names count as one patient, who keeps the part that ct-01 drew.
+    for file in [*(tmp_path / "north/ct2").glob("*/*.png")]:
+        file.rename(file.with_stem(f"other-{file.stem}"))
     least = len([*(tmp_path / "north/ct2").glob("*/*.png")])
     twins = [f"--twin=ct-0{number}=ct{number}" for number in (1, 2, 3)]
     url = f"--url=https://127.0.0.1:{find_free_port()}"

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import time
 
 from p2pftl.simulation import processes
 
+# pgrep searches the whole machine, where other tests have sleeping processes too
+MARKER = f"child-of-test-{os.getpid()}-"
 FORKING = (
     "import subprocess, sys, time\nwhile True:\n    subprocess.Popen([sys.executable, '-S', '-c',"
-    " 'import time; time.sleep(60)'])\n"
+    f" 'import time; time.sleep(60)', '{MARKER}'])\n"
 )
 
 
@@ -27,9 +30,7 @@ def test_who_starts_processes_all_the_time_ends_with_every_one_of_them() -> None
         known = processes.find_descendants(restless.pid)
         processes.kill_process_tree(process)
     assert len(known) >= 3
-    assert not processes.find_processes_by_command("time.sleep(60)")
+    assert not processes.find_processes_by_command(MARKER)
     assert not any(processes.is_process_alive(one) for one in known)
-    left = subprocess.run(
-        ["pgrep", "-f", "import time; time.sleep.60."], capture_output=True, text=True, check=False
-    )
+    left = subprocess.run(["pgrep", "-f", MARKER], capture_output=True, text=True, check=False)
     assert left.stdout == ""
