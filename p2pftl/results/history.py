@@ -14,10 +14,10 @@ from typing import Any
 
 from p2pftl import events
 from p2pftl.events import Event
-from p2pftl.results import device_history
-from p2pftl.results.device_history import DeviceHistory
 from p2pftl.results.exchange_gains import compute_merge_gain
 from p2pftl.results.run_state import RunState
+from p2pftl.results.scanners import device_history
+from p2pftl.results.scanners.device_history import DeviceHistory
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 

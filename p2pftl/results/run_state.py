@@ -16,9 +16,9 @@ from p2pftl import codes, events
 from p2pftl.events import Event
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.results.exchange_gains import ExchangeGains
-from p2pftl.results.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.results.formatting import format_count, format_metric, format_scanner
 from p2pftl.results.records import RecordTracker
+from p2pftl.results.scanners.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.results.secure_aggregation import SecureSums
 from p2pftl.results.suspicion import SuspicionTracker
 from p2pftl.results.validation import judge_validation

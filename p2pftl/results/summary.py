@@ -16,10 +16,10 @@ from typing import Any
 from p2pftl.atomic_write import write_atomically
 from p2pftl.events import Event
 from p2pftl.metrics import Metric, MetricSet
-from p2pftl.results.fleet import ScannerState
 from p2pftl.results.own_prior import summarize_own_prior
 from p2pftl.results.privacy import summarize_privacy
 from p2pftl.results.run_state import ParticipantStatus, RunState
+from p2pftl.results.scanners.fleet import ScannerState
 from p2pftl.results.sites import summarize_sites
 
 SUMMARY_FILE = "summary.json"

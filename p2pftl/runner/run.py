@@ -29,8 +29,8 @@ from p2pftl.report.narrative import describe_site_scores
 from p2pftl.report.terminal.console_log import RunDisplay
 from p2pftl.report.terminal.live import choose_display, replay_events
 from p2pftl.results import summary
-from p2pftl.results.device_logs import DeviceLogWriter
 from p2pftl.results.privacy import describe_spent_privacy, list_noise_warnings
+from p2pftl.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.runner.checkpoints import (
     check_resumable,
     check_same_data,

@@ -20,8 +20,9 @@ from p2pftl.errors import UsageError
 from p2pftl.policy_files import CODE_FOLDER, PolicyFile, copy_policy_files
 from p2pftl.report.figures.folder import remove_figures
 from p2pftl.report.pages import run_report
-from p2pftl.results import device_logs, record, summary
+from p2pftl.results import record, summary
 from p2pftl.results.privacy import AUDIT_FILE
+from p2pftl.results.scanners import device_logs
 from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 
 SCENARIO_FILE = "scenario.yaml"

@@ -14,7 +14,7 @@ from p2pftl import events
 from p2pftl.cli.main import app
 from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.events import pack_event
-from p2pftl.results.device_logs import DeviceLogWriter
+from p2pftl.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.runner.run_folder import RunFolder
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import ScheduledFault

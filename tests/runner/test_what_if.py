@@ -17,7 +17,7 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
-from p2pftl.results.device_logs import DeviceLogWriter
+from p2pftl.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.runner.what_if import score_rescanned_slices
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX

@@ -11,10 +11,10 @@ from dataclasses import replace
 from p2pftl.report.charts.control_charts import ChartLine, ControlChart, Points, draw_control_chart
 from p2pftl.report.charts.lifecycle_bands import get_day_range
 from p2pftl.report.charts.svg import MAX_TWIN_CURVES
-from p2pftl.results.device_history import DeviceHistory, QaMeasurement, TubeReading
 from p2pftl.results.formatting import format_count
 from p2pftl.results.history import RunHistory
 from p2pftl.results.run_state import CLOUD
+from p2pftl.results.scanners.device_history import DeviceHistory, QaMeasurement, TubeReading
 from p2pftl.scanner.qa.verdicts import QaPolicy
 
 LINE_COLOURS = 6

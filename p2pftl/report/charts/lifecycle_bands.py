@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pftl.report.charts.control_charts import TimelineTrack
-from p2pftl.results.device_history import DeviceHistory
+from p2pftl.results.scanners.device_history import DeviceHistory
 from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
 

@@ -22,7 +22,7 @@ from p2pftl.report.scanner import dose_section, phantom_section
 from p2pftl.report.scanner.overview import MIN_TUBE_READINGS, build_overview_track
 from p2pftl.report.scanner.pages import CHART_DAYS
 from p2pftl.report.scanner.record import ScannerRecord
-from p2pftl.results.device_history import DeviceHistory
+from p2pftl.results.scanners.device_history import DeviceHistory
 
 # CSS class of a dot on a timeline -> what it means
 DOT_KINDS = {

@@ -32,8 +32,9 @@ from p2pftl.report.pages.secure_aggregation_section import (
     render_secure_aggregation_section,
 )
 from p2pftl.report.pages.twin_page import TwinReport
-from p2pftl.results import device_logs, record, summary
+from p2pftl.results import record, summary
 from p2pftl.results.history import RunHistory, build_history
+from p2pftl.results.scanners import device_logs
 from p2pftl.results.summary import SummaryDict
 from p2pftl.scanner.simulator.faults import FAULT_KINDS
 

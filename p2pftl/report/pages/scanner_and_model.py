@@ -8,9 +8,9 @@ from p2pftl.report.charts.lifecycle_bands import LIFECYCLE_LABELS
 from p2pftl.report.html import escape_text, make_html_table, make_tag
 from p2pftl.report.pages.scanners import build_twin_link
 from p2pftl.report.pages.sections import ReportData
-from p2pftl.results.device_history import DeviceHistory
-from p2pftl.results.fleet import ScannerState
 from p2pftl.results.formatting import NO_VALUE, format_metric, format_scanner
+from p2pftl.results.scanners.device_history import DeviceHistory
+from p2pftl.results.scanners.fleet import ScannerState
 
 HEALTH_PARTS = ("calibration", "noise", "uniformity", "tube", "data_freshness")
 

@@ -17,8 +17,8 @@ from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
 from p2pftl.report.pages.sections import ReportData, render_legend
 from p2pftl.report.pages.twin_page import render_timeline
-from p2pftl.results.fleet import ScannerState
 from p2pftl.results.formatting import NO_VALUE, format_metric
+from p2pftl.results.scanners.fleet import ScannerState
 
 MAX_LISTED_SCANNERS, MAX_DRAWN_SCANNERS = 100, 40
 # a name from an event file becomes the name of a page, so it must be safe in a path

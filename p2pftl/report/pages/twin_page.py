@@ -23,11 +23,11 @@ from p2pftl.report.charts.lifecycle_bands import (
 from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
 from p2pftl.report.pages.sections import ReportData, render_key_figure, render_legend
-from p2pftl.results.device_history import DeviceHistory, QuarantineWindow
-from p2pftl.results.fleet import ScannerState
 from p2pftl.results.formatting import NO_VALUE, format_count, format_metric, format_scanner
 from p2pftl.results.history import MergeWeight, RunHistory
 from p2pftl.results.run_state import CLOUD
+from p2pftl.results.scanners.device_history import DeviceHistory, QuarantineWindow
+from p2pftl.results.scanners.fleet import ScannerState
 from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.tasks.interfaces import join_names
 

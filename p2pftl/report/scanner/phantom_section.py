@@ -12,8 +12,8 @@ from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
 from p2pftl.report.pages.twin_page import draw_qa_charts, render_figure_grid
 from p2pftl.report.scanner.record import ScannerRecord, read_scan_policy
-from p2pftl.results.device_history import DeviceHistory
 from p2pftl.results.formatting import NO_VALUE, format_count
+from p2pftl.results.scanners.device_history import DeviceHistory
 from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.state.device_state import DeviceFact
 

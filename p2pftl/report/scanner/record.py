@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 
-from p2pftl.results.device_history import DeviceHistory
+from p2pftl.results.scanners.device_history import DeviceHistory
 from p2pftl.scanner.monitor.alarms import Alarm, find_alarms
 from p2pftl.scanner.monitor.exams import PHANTOM_PROTOCOL
 from p2pftl.scanner.qa.charts import ChartPolicy

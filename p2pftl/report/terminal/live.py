@@ -25,7 +25,6 @@ from p2pftl.report.terminal.console_log import (
     format_note,
 )
 from p2pftl.results import record
-from p2pftl.results.fleet import ScannerState
 from p2pftl.results.formatting import (
     NO_VALUE,
     format_bytes,
@@ -35,6 +34,7 @@ from p2pftl.results.formatting import (
     format_wall_time,
 )
 from p2pftl.results.run_state import ParticipantStatus, RunState
+from p2pftl.results.scanners.fleet import ScannerState
 
 BAR_CHARACTERS = "▁▂▃▄▅▆▇█"
 SPINNER_FRAMES = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"

@@ -17,10 +17,10 @@ from p2pftl.report.pages.twin_page import find_unrecalled_updates, format_rounds
 from p2pftl.report.terminal.console_log import PlainDisplay
 from p2pftl.report.terminal.live import LiveDisplay
 from p2pftl.results import record
-from p2pftl.results.device_history import DeviceHistory, QuarantineWindow
-from p2pftl.results.device_logs import DeviceLogWriter
 from p2pftl.results.history import MergeWeight, build_history
 from p2pftl.results.run_state import RunState
+from p2pftl.results.scanners.device_history import DeviceHistory, QuarantineWindow
+from p2pftl.results.scanners.device_logs import DeviceLogWriter
 from tests.report.devices import DAY_S, HISTORY, watched
 from tests.report.pages.test_run_report import sound
 from tests.report.staged import png, staged

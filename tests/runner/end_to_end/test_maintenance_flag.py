@@ -14,8 +14,8 @@ from p2pftl import events
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.params import Vector
 from p2pftl.protocol.device_link import DeviceLink
-from p2pftl.results.device_history import DeviceHistory
-from p2pftl.results.fleet import ScannerFleet
+from p2pftl.results.scanners.device_history import DeviceHistory
+from p2pftl.results.scanners.fleet import ScannerFleet
 from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
 from p2pftl.scanner.simulator.maintenance_flag import PHANTOM_DELAY_DAYS
