@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import html
 import os
 import shutil
 import sys
@@ -13,7 +14,11 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from p2pftl.report.figures.figure import Figure
+
 sys.modules["triton"] = None  # type: ignore[assignment]  # torch.func imports torch's compiler, and that triton, which prints pages at exit
+
+_DRAW = Figure.to_html
 
 settings.register_profile("p2pftl", deadline=None, derandomize=True)
 settings.load_profile("p2pftl")
@@ -64,6 +69,30 @@ def keep_out_of_the_users_cache(synthetic_cache: Path) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("P2PFTL_CACHE", str(synthetic_cache))
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def skip_drawing(pytestconfig: pytest.Config) -> Iterator[None]:
+    """In `make test`, a page has the numbers of each chart in place of its picture.
+
+    Hundreds of runs would take seconds each to draw. Tests with the mark `charts`, runs in a
+    process of their own, and `make test-all` draw them.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if pytestconfig.option.markexpr == "not slow and not live":
+            patch.setattr(Figure, "to_html", _write_numbers)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def draw_if_marked(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.node.get_closest_marker("charts"):
+        monkeypatch.setattr(Figure, "to_html", _DRAW)
+
+
+def _write_numbers(figure: Figure) -> str:
+    numbers = html.escape(figure.to_table().to_csv())
+    return f'<svg role="img" aria-label="{html.escape(figure.title)}"><desc>{numbers}</desc></svg>'
 
 
 @pytest.fixture

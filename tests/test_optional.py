@@ -14,7 +14,6 @@ from p2pftl.scenario.load import load_scenario
 PROJECT = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
 EXTRAS = {
     "dicomnet": "pynetdicom",
-    "figures": "matplotlib",
     "mlflow": "alembic mlflow-skinny sqlalchemy",
     "onnx": "onnx onnxruntime onnxscript",
     "pandas": "pandas",

@@ -30,8 +30,9 @@ from p2pftl.audit.statistics import (
 from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.learning.privacy.settings import Privacy, group_rows
 from p2pftl.params import Vector
-from p2pftl.report.pages.run_report import load_report_data, write_run_report
+from p2pftl.report.pages.run_report import write_run_report
 from p2pftl.results.privacy import AUDIT_FILE
+from p2pftl.results.run_record import load_run
 from p2pftl.rng import make_generator
 from p2pftl.runner.checkpoints import check_same_data
 from p2pftl.runner.run_folder import MODELS_FOLDER, SCENARIO_FILE, SOURCE_FOLDER
@@ -64,7 +65,7 @@ def audit_run(
         P2pftlError: E630 if the run has no final models, E631 if it has no non-members, E632 if its
             task has no loss for a patient, E503 if its data have changed
     """
-    summary = load_report_data(run).document
+    summary = load_run(run).summary
     files = {file.stem: file for file in sorted((run / MODELS_FOLDER).glob("*.safetensors"))}
     if not files or summary["status"] not in ("done", "degraded"):
         fix = "let it finish, with models: all or trained"

@@ -10,7 +10,9 @@ from p2pftl.results.formatting import (
     format_bytes,
     format_count,
     format_metric,
+    format_percent,
     format_seconds,
+    format_sentence,
     format_times,
 )
 from p2pftl.results.history import IncidentSpan, RunHistory
@@ -368,25 +370,9 @@ def spell_number(count: int) -> str:
     return NUMBER_WORDS[count] if count < len(NUMBER_WORDS) else f"{count:,}"
 
 
-def format_percent(value: float) -> str:
-    """Format a share from 0 to 1 in percent."""
-    return f"{100 * value:.1f} %"
-
-
 def format_metric_value(metric: Metric, value: float) -> str:
     """Format a value of `metric` for a sentence."""
     return format_percent(value) if metric.is_share else format_metric(value)
-
-
-def format_sentence(text: str) -> str:
-    """Add a full stop, and a capital letter unless the text begins with the name of a twin."""
-    text = text.strip().rstrip(".")
-    head = text.split(" ", 1)[0]
-    return (
-        text
-        if "-" in head or any(letter.isdigit() for letter in head)
-        else text[:1].upper() + text[1:]
-    ) + "."
 
 
 def _describe_model(model: Mapping[str, Any]) -> str:

@@ -56,6 +56,22 @@ def format_difference(value: object, digits: int = 3) -> str:
     return text if text == NO_VALUE or text.startswith("-") else f"+{text}"
 
 
+def format_percent(value: float) -> str:
+    """Format a share from 0 to 1 in percent."""
+    return f"{100 * value:.1f} %"
+
+
+def format_sentence(text: str) -> str:
+    """Add a full stop, and a capital letter unless the text begins with the name of a twin."""
+    text = text.strip().rstrip(".")
+    head = text.split(" ", 1)[0]
+    return (
+        text
+        if "-" in head or any(letter.isdigit() for letter in head)
+        else text[:1].upper() + text[1:]
+    ) + "."
+
+
 def format_times(count: int) -> str:
     """Format how often something happened: "once", "8 times"."""
     return "once" if count == 1 else f"{count:,} times"

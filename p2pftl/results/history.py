@@ -338,8 +338,7 @@ class RunHistory:
 
     def _add_device_event(self, event: Event) -> None:
         if event.twin not in self.devices:
-            facts = self.last_state.plan.facts if self.last_state.plan else {}
-            settings = facts.get("twins", {}).get(event.twin, {}).get("device") or {}
+            settings = self.last_state.facts.get_twin(event.twin).device or {}
             self.devices[event.twin] = DeviceHistory(float(settings.get("day_s", SECONDS_PER_DAY)))
         self.devices[event.twin].feed(event)
 

@@ -17,6 +17,7 @@ from p2pftl.events import Event
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.results.exchange_gains import ExchangeGains
 from p2pftl.results.formatting import format_count, format_metric, format_scanner
+from p2pftl.results.plan_facts import PlanFacts
 from p2pftl.results.records import RecordTracker
 from p2pftl.results.scanners.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.results.secure_aggregation import SecureSums
@@ -167,6 +168,7 @@ class RunState:
 
     def __init__(self) -> None:
         self.plan: events.RunPlanned | None = None
+        self.facts = PlanFacts()
         self.is_live = False  # by the real clock: at a site, or in a rehearsal
         self.site = self.fingerprint = ""  # at a site: its name, and that of the federation's terms
         self.metrics = MetricSet()
@@ -303,8 +305,7 @@ class RunState:
 
     def judge_validation(self) -> tuple[str, bool]:
         """Return what is wrong with the validation scores or "", and if it degrades the run."""
-        twins = self.plan.facts.get("twins", {}) if self.plan else {}
-        samples = {name: facts.get("validation", 0) for name, facts in twins.items()}
+        samples = {name: twin.validation or 0 for name, twin in self.facts.twins.items()}
         # No number of rounds improves a head that is computed from all records.
         is_final = bool(self.records.last)
         return judge_validation(self._validation, self.metrics.leading, samples, is_final=is_final)
@@ -358,7 +359,7 @@ class RunState:
 
     def affected_twins(self, event: events.IncidentBegan | events.IncidentEnded) -> tuple[str, ...]:
         """Return the twins that the plan lists for an incident, else the twin of the event."""
-        for incident in self.plan.facts.get("incidents", ()) if self.plan else ():
+        for incident in self.facts.incidents:
             if incident.get("kind") != event.kind:
                 continue
             twins = tuple(incident.get("twins", ()))
@@ -372,22 +373,22 @@ class RunState:
 
     def _on_run_planned(self, event: events.RunPlanned) -> None:
         self.plan, self.metrics = event, MetricSet.from_list(event.metrics)
-        self.exchange_gains.has_gate = "gate" in event.facts.get("policies", {})
-        for name, facts in event.facts.get("twins", {}).items():
-            self.get_participant(name).scanner = format_scanner(facts.get("scanner"))
-        if (live := event.facts.get("live")) is not None:
+        facts = self.facts = PlanFacts.read(event.facts)
+        self.exchange_gains.has_gate = "gate" in facts.policies
+        for name, twin in facts.twins.items():
+            self.get_participant(name).scanner = format_scanner(twin.scanner)
+        if (live := facts.live) is not None:
             self.is_live, self.first_round = True, 0
             self.site, self.fingerprint = live.get("site", ""), live.get("fingerprint", "")
             for row in self.rows.values() if self.site else ():
                 row.is_remote = row.name not in live["twins"]
                 row.site = "" if row.is_remote else self.site
-        self.attackers = event.facts.get("attacks", {})
-        self.robustness = event.facts.get("robustness", {})
+        self.attackers, self.robustness = facts.attacks, facts.robustness
         for warning in self.robustness.get("warnings", ()):
             self._add_note(event.t, "warn", warning)
-        if event.facts.get("cloud"):
+        if facts.cloud:
             self.get_participant(CLOUD)
-        for incident in event.facts.get("incidents", ()):
+        for incident in facts.incidents:
             if incident.get("kind") == "join":
                 for name in incident.get("twins", ()):
                     self.get_participant(name).not_joined = True

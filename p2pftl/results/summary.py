@@ -133,7 +133,7 @@ class RunSummary:
             content["exchange_gains"] = run_state.exchange_gains.to_dict()
         if privacy := summarize_privacy(run_state):
             content["privacy"] = privacy
-        if run_state.plan and "secure_aggregation" in run_state.plan.facts:
+        if run_state.facts.secure_aggregation:
             content["secure_aggregation"] = run_state.secure_sums.to_dict()
         if run_state.own_prior:
             content["own_prior"] = summarize_own_prior(run_state.own_prior.values())
@@ -145,9 +145,8 @@ class RunSummary:
                 for row in local_baseline.last_state.honest_rows
             }
             content["local_baseline"] = compare_with_local_baseline(twins, baseline_twins, metrics)
-        source = run_state.plan.facts.get("source") if run_state.plan else None
-        if source is not None:
-            content["source"] = source
+        if run_state.facts.source:
+            content["source"] = run_state.facts.source
         result: SummaryDict = _convert_to_json(content)
         return result
 

@@ -22,6 +22,7 @@ from p2pftl.report.figures.folder import remove_figures
 from p2pftl.report.pages import run_report
 from p2pftl.results import record, summary
 from p2pftl.results.privacy import AUDIT_FILE
+from p2pftl.results.run_record import LOCAL_BASELINE_FOLDER as LOCAL_BASELINE_FOLDER
 from p2pftl.results.scanners import device_logs
 from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 
@@ -29,7 +30,6 @@ SCENARIO_FILE = "scenario.yaml"
 STATE_FOLDER = "state"
 MODELS_FOLDER = "models"
 PREVIEWS_FOLDER = "previews"
-LOCAL_BASELINE_FOLDER = "local_baseline"
 TWINS_FOLDER = device_logs.TWINS_FOLDER
 SOURCE_FOLDER = run_report.SOURCE_FOLDER
 START_WEIGHTS_FOLDER = "start"

@@ -33,7 +33,7 @@ def test_without_a_gpu_it_reports_the_installation_and_trains_on_the_cpu(
     for module in ("pylibjpeg", "libjpeg", "openjpeg", "rle"):
         monkeypatch.setitem(sys.modules, module, None)
     code, rows, _ = run_doctor()
-    assert (code, rows["p2pftl"], rows["figures"]) == (0, __version__, "installed")
+    assert (code, rows["p2pftl"], rows["volumes"]) == (0, __version__, "installed")
     assert rows["compressed"].endswith(
         "pip install pylibjpeg pylibjpeg-libjpeg pylibjpeg-openjpeg pylibjpeg-rle"
     )

@@ -91,7 +91,7 @@ def render_comparison_page(results: ComparisonResults, info: ComparisonInfo) -> 
         _render_tuning(info),
         _render_method_notes(results, info),
     ]
-    style = files("p2pftl.report").joinpath("report.css").read_text(encoding="utf-8")
+    style = files("p2pftl.report").joinpath("templates/report.css").read_text(encoding="utf-8")
     if grid:
         style += grids.GRID_STYLE
     head = (

@@ -1,4 +1,4 @@
-"""Export the charts of a report for papers: PDF, SVG, PNG, and their data as CSV.
+"""Draw the charts of a report: for its page, as PDF, SVG and PNG, and their data as CSV.
 
 May import the rest of `report` and the packages below it; matplotlib only when a figure is drawn.
 """

@@ -15,10 +15,9 @@ from p2pftl.report.figures.pairs import CONFUSION_LABELS, MatrixChart, NetworkCh
 from p2pftl.report.figures.rows import BarChart, Period, ScoreChart, TimelineChart
 from p2pftl.report.pages import confusion, sections, traffic
 from p2pftl.report.pages.recovery_section import list_withheld_spans
-from p2pftl.report.pages.run_report import load_report_data
-from p2pftl.report.pages.sections import ReportData
 from p2pftl.results.history import RunHistory
 from p2pftl.results.recovery import list_recoveries
+from p2pftl.results.run_record import RunRecord, load_run
 from p2pftl.results.run_state import CLOUD
 from p2pftl.terminal_text import escape_control_characters
 
@@ -40,9 +39,9 @@ def list_figures(run: Path) -> dict[str, Figure]:
     Raises:
         CheckpointError: E501 or E505 when its events cannot be read
     """
-    report = load_report_data(run)
+    report = load_run(run)
     synthetic = ["synthetic data"] if report.synthetic else []
-    unfinished = [] if report.document["status"] in ("done", "degraded") else ["unfinished run"]
+    unfinished = [] if report.summary["status"] in ("done", "degraded") else ["unfinished run"]
     note = ", ".join(synthetic + unfinished + [f"site {report.site}"] * bool(report.site))
     # in a run the scanners are simulated, even if the images are real
     scanner_note = ", ".join([*synthetic, "simulated scanner", *unfinished])
@@ -58,7 +57,7 @@ def list_figures(run: Path) -> dict[str, Figure]:
     return collect_figures(groups)
 
 
-def _list_curves(report: ReportData) -> Charts:
+def _list_curves(report: RunRecord) -> Charts:
     history, local_baseline, lead = (
         report.history,
         report.local_baseline or RunHistory(),
@@ -90,7 +89,7 @@ def _list_curves(report: ReportData) -> Charts:
         yield f"{lead.key}_by_bytes", plot.title, CurveChart(replace(plot, title=y_label))
 
 
-def _list_final_results(report: ReportData) -> Charts:
+def _list_final_results(report: RunRecord) -> Charts:
     lead, scores = report.metrics.leading, sections.list_final_scores(report)
     if len(scores) <= MAX_ROWS and any(value is not None for *_, value in scores):
         label = f"Test {lead.title}"
@@ -104,8 +103,8 @@ def _list_final_results(report: ReportData) -> Charts:
         yield name, f"Confusion matrix of {whose}", chart
 
 
-def _list_labels(report: ReportData) -> Charts:
-    twins = sections.select_listed_twins(report.document, report.metrics.leading)
+def _list_labels(report: RunRecord) -> Charts:
+    twins = sections.select_listed_twins(report.summary, report.metrics.leading)
     bars = {twin: sections.get_label_counts(report, twin) for twin in twins}
     bars = {twin: counts for twin, counts in bars.items() if any(counts)}
     if not bars:
@@ -116,25 +115,25 @@ def _list_labels(report: ReportData) -> Charts:
         "number of labels",
     )
     classes = [escape_control_characters(each) for each in (plan.classes if plan else ())]
-    if any("classes" in facts for facts in report.facts.get("twins", {}).values()):
+    if any("classes" in facts for facts in report.raw_facts.get("twins", {}).values()):
         classes, label = [], f"{label}\n(each twin has classes of its own)"
-    if len(twins) < len(report.document["twins"]):
+    if len(twins) < len(report.summary["twins"]):
         label += f"\n(the {len(twins)} weakest and strongest twins)"
     classes = [*classes, *(f"class {index}" for index in range(len(classes), count))][:count]
     bars = {twin: [*counts, *[0] * (count - len(counts))] for twin, counts in bars.items()}
     yield "labels", "Labels of each twin", BarChart(bars, classes, label)
 
 
-def _list_exchange_charts(report: ReportData) -> Charts:
+def _list_exchange_charts(report: RunRecord) -> Charts:
     history, state = report.history, report.history.last_state
     twins = list(state.rows)
     if twins and not report.site:  # a site knows only its own traffic and merges
-        places = run_diagrams.place_participants(history, report.facts, 520, 430)
+        places = run_diagrams.place_participants(history, report.raw_facts, 520, 430)
         if min(places, key=lambda name: places[name][1]) == CLOUD:
             places[CLOUD] = places[CLOUD][0], -30.0  # in its corner, clear of the twins' names
         network = NetworkChart(
             places,
-            run_diagrams.collect_edge_bytes(history, report.facts),
+            run_diagrams.collect_edge_bytes(history, report.raw_facts),
             {name: row.last_score(state.split) for name, row in state.rows.items()},
             f"{state.split} {state.headline_metric.title}",
         )
@@ -162,7 +161,7 @@ def _list_exchange_charts(report: ReportData) -> Charts:
         yield "exchange_gains", "Gain by receiver and sender", chart
 
 
-def _list_timeline(report: ReportData) -> Charts:
+def _list_timeline(report: RunRecord) -> Charts:
     history, spans = report.history, report.incident_spans
     names = run_diagrams.select_timeline_rows(history, spans)
     periods = [period for name in names for period in _list_periods(report, name)]
@@ -175,7 +174,7 @@ def _list_timeline(report: ReportData) -> Charts:
         yield "timeline", "Training, rounds and incidents", TimelineChart(periods, label, numbers)
 
 
-def _list_periods(report: ReportData, name: str) -> Iterator[Period]:
+def _list_periods(report: RunRecord, name: str) -> Iterator[Period]:
     history, spans = report.history, report.incident_spans
     start, end = run_diagrams.get_presence(history, name)
     yield Period(name, "present", start, end)
@@ -194,7 +193,7 @@ def _list_periods(report: ReportData, name: str) -> Iterator[Period]:
         yield Period(name, "lost", end, end)
 
 
-def _list_recoveries(report: ReportData) -> Charts:
+def _list_recoveries(report: RunRecord) -> Charts:
     for recovery in list_recoveries(report.history):
         chart = RecoveryChart(recovery, list_withheld_spans(report.history, recovery))
         title = f"{recovery.metric.heading} after the change of {recovery.twin}"

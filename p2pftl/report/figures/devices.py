@@ -16,12 +16,12 @@ from p2pftl.report.figures.curves import ScannerChart
 from p2pftl.report.figures.figure import Charts, Figure, collect_figures, make_file_name
 from p2pftl.report.figures.rows import Period, TimelineChart
 from p2pftl.report.pages import scanners
-from p2pftl.report.pages.sections import ReportData
 from p2pftl.report.pages.twin_page import draw_qa_charts
 from p2pftl.report.scanner import dose_section, phantom_section
 from p2pftl.report.scanner.overview import MIN_TUBE_READINGS, build_overview_track
 from p2pftl.report.scanner.pages import CHART_DAYS
 from p2pftl.report.scanner.record import ScannerRecord
+from p2pftl.results.run_record import RunRecord
 from p2pftl.results.scanners.device_history import DeviceHistory
 
 # CSS class of a dot on a timeline -> what it means
@@ -33,7 +33,7 @@ DOT_KINDS = {
 }
 
 
-def list_scanner_charts(report: ReportData) -> Charts:
+def list_scanner_charts(report: RunRecord) -> Charts:
     """Yield the charts of a run's scanners: their states together, then those of each page."""
     history, twins = report.history, scanners.select_scanners(report)
     tracks = [TimelineTrack(twin, build_lifecycle_bars(history.devices[twin])) for twin in twins]
@@ -42,7 +42,7 @@ def list_scanner_charts(report: ReportData) -> Charts:
     for twin in twins:
         device = history.devices[twin]
         yield from _list_life(twin, device)
-        qa_charts = draw_qa_charts(device, read_qa_policy(report.facts, twin))
+        qa_charts = draw_qa_charts(device, read_qa_policy(report.raw_facts, twin))
         images = {
             **_name_by_first_word(qa_charts),
             **_draw_tube_charts(device),

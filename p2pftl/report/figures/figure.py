@@ -1,11 +1,12 @@
-"""Save a chart as an image or a table, in a common style."""
+"""Draw a chart in a common style: for a page, as an image for a paper, or as a table."""
 
 from __future__ import annotations
 
-import csv
+import html
 import io
 import re
 import textwrap
+import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.errors import UsageError
-from p2pftl.optional import require_extra
+from p2pftl.results.table import Table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -28,11 +29,16 @@ MIN_WIDTH, MAX_WIDTH = 60, 500  # mm
 MM_PER_INCH = 25.4
 PNG_DPI = 600  # what journals ask of line drawings
 NOTEBOOK_DPI = 300
+# On a page, text of 8 points then has 13 pixels in a column of a desktop, and 10 on a phone.
+HTML_COLUMN_WIDTH, HTML_PAGE_WIDTH = 108.0, 225.0  # mm
 
 # Okabe and Ito 2008, told apart with every common colour vision deficiency
 BLUE, ORANGE, GREEN, PURPLE = "#0072b2", "#e69f00", "#009e73", "#cc79a7"
 SKY, VERMILION, YELLOW = "#56b4e9", "#d55e00", "#f0e442"
 GREY, PALE = "#555555", "#d9e9f4"
+GRID = "#e4e4e4"
+# For text on a colour map, which stays as it is in dark mode; "black" and "white" do not.
+ALWAYS_BLACK, ALWAYS_WHITE = "#010101", "#fefefe"
 PALETTE = (BLUE, ORANGE, GREEN, PURPLE, SKY, VERMILION, YELLOW)
 
 STYLE: dict[str, Any] = {
@@ -44,7 +50,7 @@ STYLE: dict[str, Any] = {
     "axes.spines.right": False,
     "axes.axisbelow": True,
     "axes.formatter.useoffset": False,
-    "grid.color": "#e4e4e4",
+    "grid.color": GRID,
     "grid.linewidth": 0.5,
     "hatch.linewidth": 0.6,
     "legend.fontsize": 7,
@@ -59,6 +65,17 @@ STYLE: dict[str, Any] = {
     "svg.fonttype": "none",  # text, not outlines
     "svg.hashsalt": "p2pftl",  # with UNDATED: the same run gives the same file
 }
+HTML_STYLE: dict[str, Any] = {
+    "legend.fontsize": 8,
+    "figure.facecolor": "none",
+    "axes.facecolor": "none",
+    **{f"{axis}tick.labelsize": 8 for axis in "xy"},
+}
+# On a page these colours become variables of report.css, so that they follow its dark mode.
+CSS_VARIABLES = {
+    "#000000": "ink", "#ffffff": "ground", GRID: "faint", GREY: "dim", PALE: "pale", BLUE: "main",
+    VERMILION: "vermilion",
+}  # fmt: skip
 UNDATED: dict[str, dict[str, Any]] = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}
 
 
@@ -104,8 +121,8 @@ class Figure:
             width: mm; if not given 85, of timelines 175. The size of the text stays the same.
 
         Raises:
-            UsageError: E613 for another suffix or an impossible width, E620 for a picture without
-                matplotlib, E510 if the file cannot be written
+            UsageError: E613 for another suffix or an impossible width, E510 if the file cannot be
+                written
         """
         file = Path(path)
         kind = file.suffix.lower().removeprefix(".")
@@ -116,7 +133,7 @@ class Figure:
                 where=str(file),
                 fix="end it with .pdf, .svg, .png or .csv",
             )
-        content = self._format_csv() if kind == "csv" else self._render(kind, PNG_DPI, width)
+        content = self.to_table().to_csv() if kind == "csv" else self._render(kind, PNG_DPI, width)
         try:
             file.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(file, content)
@@ -136,42 +153,40 @@ class Figure:
             width: mm, as of `save`
 
         Raises:
-            UsageError: E613 for an impossible width, E620 without matplotlib
+            UsageError: E613 for an impossible width
         """
-        own_width, height = self.chart.size
-        width = own_width if width is None else width
+        width = self.chart.size[0] if width is None else width
         if not MIN_WIDTH <= width <= MAX_WIDTH:
             fix = f"give millimetres, from {MIN_WIDTH} to {MAX_WIDTH}"
             raise UsageError(codes.INVALID_OPTIONS, f"a figure cannot be {width:g} wide", fix=fix)
         with _use_style():
-            from matplotlib.backends.backend_agg import FigureCanvasAgg
-            from matplotlib.figure import Figure as MatplotlibFigure
+            return _draw_chart(self.chart, width, self.note)
 
-            figure = MatplotlibFigure((width / MM_PER_INCH, 1), layout="constrained")
-            FigureCanvasAgg(figure)  # measures text
-            axes = figure.add_subplot()
-            self.chart.draw(axes)
-            height += _add_legend(figure, axes)
-            if self.note:
-                note = textwrap.fill(self.note, round(0.68 * width))
-                figure.suptitle(note, x=0.99, ha="right", size=7, color=GREY, style="italic")
-                height += 4 + 3 * note.count("\n")
-            figure.set_figheight(height / MM_PER_INCH)
-        return figure
+    def to_table(self) -> Table:
+        """Return the numbers of the chart."""
+        headings, *rows = self.chart.list_rows()
+        return Table([str(heading) for heading in headings], rows)
+
+    @property
+    def is_wide(self) -> bool:
+        """Whether it takes the whole width of a page."""
+        return self.chart.size[0] > COLUMN_WIDTH
+
+    def to_html(self) -> str:
+        """Return the chart as an element `svg`, without title and note. It takes about 0.1 s."""
+        width, content = HTML_PAGE_WIDTH if self.is_wide else HTML_COLUMN_WIDTH, io.StringIO()
+        # The salt keeps the names of markers and clip paths of one page apart.
+        with _use_style(HTML_STYLE | {"svg.hashsalt": self.title}), warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Glyph .* missing")  # the browser has the fonts
+            figure = _draw_chart(self.chart, width, "")
+            figure.savefig(content, format="svg", metadata=UNDATED["svg"])
+        return _adapt_to_page(content.getvalue(), self.title)
 
     def _render(self, kind: str, dpi: int, width: float | None = None) -> bytes:
         content = io.BytesIO()
         with _use_style():
             self.draw(width).savefig(content, format=kind, dpi=dpi, metadata=UNDATED.get(kind))
         return content.getvalue()
-
-    def _format_csv(self) -> str:
-        text = io.StringIO()
-        csv.writer(text, lineterminator="\n").writerows(
-            [f"{cell:.12g}" if isinstance(cell, float) else cell for cell in row]
-            for row in self.chart.list_rows()
-        )
-        return text.getvalue()
 
     def _repr_png_(self) -> tuple[bytes, dict[str, int]]:
         pixels = round(self.chart.size[0] / MM_PER_INCH * NOTEBOOK_DPI / 2)
@@ -194,12 +209,49 @@ def make_file_name(name: str) -> str:
     return re.sub(r"[^\w@.-]", "_", name)
 
 
-def _use_style() -> AbstractContextManager[None]:
+def _use_style(changes: dict[str, Any] | None = None) -> AbstractContextManager[None]:
     """Return a context with our style in place of the user's settings of matplotlib."""
-    require_extra("figures", "every format but CSV")
     from matplotlib import style
 
-    return style.context(STYLE, after_reset=True)
+    return style.context(STYLE | (changes or {}), after_reset=True)
+
+
+def _draw_chart(chart: Chart, width: float, note: str) -> MatplotlibFigure:
+    """Draw a chart `width` mm wide, with its legend below and the note above it."""
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure as MatplotlibFigure
+
+    figure = MatplotlibFigure((width / MM_PER_INCH, 1), layout="constrained")
+    FigureCanvasAgg(figure)  # measures text
+    axes = figure.add_subplot()
+    chart.draw(axes)
+    height = chart.size[1] + _add_legend(figure, axes)
+    if note:
+        note = textwrap.fill(note, round(0.68 * width))
+        figure.suptitle(note, x=0.99, ha="right", size=7, color=GREY, style="italic")
+        height += 4 + 3 * note.count("\n")
+    figure.set_figheight(height / MM_PER_INCH)
+    return figure
+
+
+def _adapt_to_page(svg: str, title: str) -> str:
+    """Turn an SVG file into an element that has the page's width, font and colours."""
+    view_box = re.findall(r'viewBox="[^"]*"', svg)[0]
+    body = svg.partition("</style>")[2].replace("</defs>", "", 1)
+
+    def adapt_style(match: re.Match[str]) -> str:
+        style = re.sub(r"font-family:[^;\"]*;?", "", match[0])
+        for colour, name in CSS_VARIABLES.items():
+            style = style.replace(colour, f"var(--{name})")
+        return style
+
+    def adapt_tag(match: re.Match[str]) -> str:
+        tag = re.sub(r'(?<=^<g) id="[^"]*"', "", match[0])  # every chart has the same ones
+        tag = re.sub(r"(\.\d\d)\d+", r"\1", tag) if "<image" not in tag else tag
+        return " ".join(re.sub(r'style="[^"]*"', adapt_style, tag).split())
+
+    body = re.sub(r">\s*\n\s*<", "><", re.sub(r"<[^>]*>", adapt_tag, body))
+    return f'<svg {view_box} role="img" aria-label="{html.escape(title)}">{body.strip()}'
 
 
 def _add_legend(figure: MatplotlibFigure, axes: Axes) -> float:

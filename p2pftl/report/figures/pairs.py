@@ -11,7 +11,15 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from p2pftl.report.charts import run_diagrams
-from p2pftl.report.figures.figure import BLUE, COLUMN_WIDTH, GREY, MM_PER_INCH, PAGE_WIDTH
+from p2pftl.report.figures.figure import (
+    ALWAYS_BLACK,
+    ALWAYS_WHITE,
+    BLUE,
+    COLUMN_WIDTH,
+    GREY,
+    MM_PER_INCH,
+    PAGE_WIDTH,
+)
 from p2pftl.results.formatting import format_bytes
 from p2pftl.results.run_state import CLOUD
 
@@ -68,7 +76,7 @@ class MatrixChart:
         if _measure_lines(list(texts.values())) <= characters + 0.5:
             font: dict[str, Any] = {"size": 8 if characters > 8 else 6, "ha": "center"}
             for (row, column), text in texts.items():
-                colour = "white" if abs(tints[row, column]) > 0.6 * top else "black"
+                colour = ALWAYS_WHITE if abs(tints[row, column]) > 0.6 * top else ALWAYS_BLACK
                 axes.text(column + 0.5, row + 0.5, text, color=colour, va="center", **font)
 
     def _label_axes(self, axes: Axes) -> float:

@@ -11,8 +11,8 @@ import numpy as np
 
 from p2pftl.metrics import Metric
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.report.pages.sections import ReportData
 from p2pftl.results.formatting import format_metric
+from p2pftl.results.run_record import RunRecord
 
 SEPARATOR = "_by_"
 """In the key of a score: METRIC_by_PART, such as dice_by_structure."""
@@ -28,7 +28,7 @@ class Breakdown:
         parts: names of the parts, in the order of the data's classes
     """
 
-    report: ReportData
+    report: RunRecord
     key: str
     parts: tuple[str, ...]
 
@@ -44,8 +44,8 @@ class Breakdown:
     @cached_property
     def with_exchange(self) -> Mapping[str, Mapping[str, Any]]:
         """Twin -> part -> value."""
-        twins = self.report.document["twins"]
-        honest = [name for name in twins if name not in self.report.document.get("attackers", ())]
+        twins = self.report.summary["twins"]
+        honest = [name for name in twins if name not in self.report.summary.get("attackers", ())]
         return {name: twins[name]["test"].get(self.key, {}) for name in honest}
 
     @cached_property
@@ -58,7 +58,7 @@ class Breakdown:
 
     def is_known(self, name: str, part: str) -> bool:
         """Return whether a twin has the part in its own validation data; True if it has none."""
-        own = self.report.document["twins"][name]["validation"].get(self.key)
+        own = self.report.summary["twins"][name]["validation"].get(self.key)
         return not own or own.get(part) is not None
 
     @property
@@ -73,7 +73,7 @@ class Breakdown:
         return format_metric(value, 2 if self.metric.is_share or is_small else 1)
 
 
-def render_breakdowns(report: ReportData) -> str:
+def render_breakdowns(report: RunRecord) -> str:
     """Render a table for each metric that the twins report by part, or "" if there is none."""
     breakdowns = list(_find_breakdowns(report))
     if not breakdowns:
@@ -97,11 +97,11 @@ def render_breakdowns(report: ReportData) -> str:
     )
 
 
-def _find_breakdowns(report: ReportData) -> Iterator[Breakdown]:
+def _find_breakdowns(report: RunRecord) -> Iterator[Breakdown]:
     plan = report.history.last_state.plan
     order = {part: place for place, part in enumerate(plan.classes if plan else ())}
     test: Mapping[str, Any] = next(
-        (twin["test"] for twin in report.document["twins"].values() if twin["test"]), {}
+        (twin["test"] for twin in report.summary["twins"].values() if twin["test"]), {}
     )
     for metric in report.metrics.keys:
         for key, value in test.items():

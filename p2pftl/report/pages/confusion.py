@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from p2pftl.metrics import Metric
 from p2pftl.report.charts import svg as charts
 from p2pftl.report.html import escape_text, make_tag
-from p2pftl.report.pages.sections import ReportData
 from p2pftl.results.formatting import format_metric
+from p2pftl.results.run_record import RunRecord
 
 MAX_TWIN_MATRICES = 24
 
@@ -16,16 +16,16 @@ Confusion = tuple[Sequence[Sequence[float]], Sequence[str]]
 """Counts [true class, predicted class], and the names of the classes."""
 
 
-def collect_confusion_matrices(report: ReportData) -> tuple[dict[str, Confusion], Confusion | None]:
+def collect_confusion_matrices(report: RunRecord) -> tuple[dict[str, Confusion], Confusion | None]:
     """Return the matrix of each twin, and their sum unless twins have classes of their own."""
     plan = report.history.last_state.plan
     classes = plan.classes if plan else ()
     matrices = {
         name: twin["test"]["confusion"]
-        for name, twin in report.document["twins"].items()
-        if twin["test"].get("confusion") and name not in report.document.get("attackers", ())
+        for name, twin in report.summary["twins"].items()
+        if twin["test"].get("confusion") and name not in report.summary.get("attackers", ())
     }
-    facts = report.facts.get("twins", {})
+    facts = report.raw_facts.get("twins", {})
     if not matrices or any("classes" in facts.get(name, {}) for name in matrices):
         return {
             name: (rows, facts[name].get("classes", ()))
@@ -41,7 +41,7 @@ def collect_confusion_matrices(report: ReportData) -> tuple[dict[str, Confusion]
     return {name: (rows, names) for name, rows in matrices.items()}, (total, names)
 
 
-def render_confusion_matrices(report: ReportData) -> str:
+def render_confusion_matrices(report: RunRecord) -> str:
     """Render the confusion matrix of all twins together and a small one per twin.
 
     Twins with classes of their own get one matrix each. Return "" if there are no matrices.
@@ -68,7 +68,7 @@ def render_confusion_matrices(report: ReportData) -> str:
     small_cell = max(6.0, min(28.0, 96.0 / count))
     small = []
     for name, (rows, _) in list(matrices.items())[:MAX_TWIN_MATRICES]:
-        score = format_metric(report.document["twins"][name]["test"].get(lead.key))
+        score = format_metric(report.summary["twins"][name]["test"].get(lead.key))
         matrix = charts.draw_matrix(rows, (), (), small_cell, name=f"Confusion matrix of {name}")
         small.append(make_tag("figure", matrix, _make_caption(name, score)))
     text = (
@@ -87,7 +87,7 @@ def render_confusion_matrices(report: ReportData) -> str:
 
 
 def _render_twin_confusions(
-    report: ReportData, matrices: Mapping[str, Confusion], lead: Metric
+    report: RunRecord, matrices: Mapping[str, Confusion], lead: Metric
 ) -> str:
     """Render one matrix per twin, for twins with different classes.
 
@@ -97,7 +97,7 @@ def _render_twin_confusions(
     """
     figures = []
     for name, (rows, classes) in list(matrices.items())[:MAX_TWIN_MATRICES]:
-        score = format_metric(report.document["twins"][name]["test"].get(lead.key))
+        score = format_metric(report.summary["twins"][name]["test"].get(lead.key))
         cell_size = max(24.0, min(48.0, 200.0 / len(rows)))
         matrix = charts.draw_matrix(
             rows, classes, classes, cell_size, name=f"Confusion matrix of {name}"

@@ -17,10 +17,11 @@ from p2pftl.report.html import (
     make_tag,
     make_tooltip,
 )
-from p2pftl.report.pages.sections import ReportData, render_legend
+from p2pftl.report.pages.sections import render_legend
 from p2pftl.results.exchange_gains import ExchangeGains, ExchangeStats, sum_exchange_stats
 from p2pftl.results.formatting import format_bytes, format_count, format_difference, format_metric
 from p2pftl.results.history import aggregate_by_round
+from p2pftl.results.run_record import RunRecord
 from p2pftl.results.run_state import CLOUD
 
 MAX_MAP_TWINS = 26  # with more twins, no map is drawn
@@ -29,7 +30,7 @@ MAX_WORST_EDGES = 12
 EdgeStats = Mapping[tuple[str, str], ExchangeStats]
 
 
-def render_exchange_gains(report: ReportData) -> str:
+def render_exchange_gains(report: RunRecord) -> str:
     """Render the gain by receiver and sender, the gain of whole merges, and the worst edges.
 
     Return "" if the twins had no gate.
@@ -126,7 +127,7 @@ def _format_share(count: int, total: int) -> str:
     return f"{count:,} of {total:,} ({100 * count / total:.1f} %)"
 
 
-def _draw_gain_map(report: ReportData, edges: EdgeStats) -> str:
+def _draw_gain_map(report: RunRecord, edges: EdgeStats) -> str:
     """Draw the mean gain of each receiver (row) by each sender (column)."""
     names = list(report.history.last_state.rows)
     if len(names) > MAX_MAP_TWINS:
@@ -209,7 +210,7 @@ def _draw_gain_heatmap(
     )
 
 
-def _draw_merge_gains(report: ReportData, metric: str) -> str:
+def _draw_merge_gains(report: RunRecord, metric: str) -> str:
     """Draw the gain of whole merges over the rounds."""
     gains = report.history.merge_gains
     bands = aggregate_by_round(gains)

@@ -9,8 +9,8 @@ from typing import Any
 
 from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.report.narrative import format_sentence
 from p2pftl.results import privacy
+from p2pftl.results.formatting import format_sentence
 from p2pftl.results.summary import SummaryDict
 
 

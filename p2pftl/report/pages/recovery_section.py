@@ -15,9 +15,9 @@ from p2pftl.report.html import (
     make_svg,
     make_tag,
 )
-from p2pftl.report.narrative import format_sentence
 from p2pftl.report.pages.sections import render_legend
 from p2pftl.report.pages.twin_page import render_figure_grid
+from p2pftl.results.formatting import format_sentence
 from p2pftl.results.history import RunHistory
 from p2pftl.results.recovery import Recovery, list_recoveries
 

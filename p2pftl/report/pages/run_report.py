@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from importlib.resources import files
 from pathlib import Path
@@ -26,24 +25,17 @@ from p2pftl.report.pages import (
     traffic,
     twin_page,
 )
-from p2pftl.report.pages.sections import ReportData
 from p2pftl.report.pages.secure_aggregation_section import (
     render_secure_aggregation_lead,
     render_secure_aggregation_section,
 )
 from p2pftl.report.pages.twin_page import TwinReport
-from p2pftl.results import record, summary
-from p2pftl.results.history import RunHistory, build_history
+from p2pftl.results.run_record import RunRecord, load_run
 from p2pftl.results.scanners import device_logs
-from p2pftl.results.summary import SummaryDict
 from p2pftl.scanner.simulator.faults import FAULT_KINDS
 
 REPORT_FILE = "report.html"
 SOURCE_FOLDER = "source"  # folder of the run of a source task
-REQUIRED_SUMMARY_KEYS = frozenset({
-    "name", "seed", "digest", "executor", "rounds", "virtual_seconds", "wall_seconds",
-    "bytes_sent", "messages", "degraded", "status", "twins", "mean", "metrics",
-})  # fmt: skip
 # The report loads nothing from elsewhere. The browser enforces it, whatever names a run contains.
 CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
 
@@ -61,16 +53,16 @@ def write_run_report(run: Path) -> Path:
         CheckpointError: E501 or E505 when the events cannot be read, E510 when the report cannot be
             written
     """
-    report = load_report_data(run)
+    report = load_run(run)
     scanner_names = scanners.select_scanners(report)
-    privacy_lead, privacy_details = privacy_section.render_privacy(report.document, run)
+    privacy_lead, privacy_details = privacy_section.render_privacy(report.summary, run)
     parts = (
         sections.render_run_headline(
-            report, render_secure_aggregation_lead(report.facts) + privacy_lead
+            report, render_secure_aggregation_lead(report.raw_facts) + privacy_lead
         ),
         *([sites.render_sites(report)] if report.site else []),
         suspicion_section.render_suspicion_section(report.history.last_state.suspicion),
-        render_secure_aggregation_section(report.facts, report.history.last_state.secure_sums),
+        render_secure_aggregation_section(report.raw_facts, report.history.last_state.secure_sums),
         pooled_head.render_records_section(report.history.last_state.records),
         pooled_head.render_own_prior_section(report.history.last_state, report.local_baseline),
         privacy_details,
@@ -113,7 +105,7 @@ def write_run_report(run: Path) -> Path:
     return target
 
 
-def _list_twin_pictures(run: Path, report: ReportData, name: str) -> list[tuple[str, Path]]:
+def _list_twin_pictures(run: Path, report: RunRecord, name: str) -> list[tuple[str, Path]]:
     """Return (caption, file) of a twin's sample slices: at the start, at incidents, at the end."""
     previews = run / "previews"
     files = [("at the start, one slice of each class", previews / f"{name}.png")]
@@ -131,66 +123,6 @@ def _list_twin_pictures(run: Path, report: ReportData, name: str) -> list[tuple[
     return [(caption, file) for caption, file in files if file.is_file()]
 
 
-def load_report_data(run: Path) -> ReportData:
-    """Read all that the report of a run folder shows.
-
-    Raises:
-        CheckpointError: E501 or E505 when the events cannot be read
-    """
-    history = build_history(record.read_events(run / record.EVENTS_FILE))
-    baseline_events = run / "local_baseline" / record.EVENTS_FILE
-    local_baseline = (
-        build_history(record.read_events(baseline_events)) if baseline_events.is_file() else None
-    )
-    if local_baseline and local_baseline.last_state.status not in ("done", "degraded"):
-        local_baseline = None  # it has not come to its end
-    previews = [
-        (name, file)
-        for name in history.last_state.rows
-        if (file := _find_preview(run, name)).is_file()
-    ]
-    return ReportData(
-        _load_summary(run, history, local_baseline),
-        history,
-        local_baseline,
-        history.number_incidents(),
-        previews,
-        _find_source_report(run),
-    )
-
-
-def _find_source_report(run: Path) -> str:
-    """Return the relative path of the source task's report, or "" if there is none."""
-    path = f"{SOURCE_FOLDER}/{REPORT_FILE}"
-    return path if (run / path).is_file() else ""
-
-
-def _find_preview(run: Path, name: str) -> Path:
-    """Return the picture with a twin's detections, or that of its first slices without one."""
-    detections = run / "previews" / f"{name}-found.png"
-    return detections if detections.is_file() else run / "previews" / f"{name}.png"
-
-
-def _load_summary(run: Path, history: RunHistory, local_baseline: RunHistory | None) -> SummaryDict:
-    """Read summary.json; compute it from the events if the run was killed before it was written."""
-    try:
-        document: SummaryDict = json.loads((run / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
-        required = REQUIRED_SUMMARY_KEYS | ({"sites"} if history.last_state.site else set())
-        if isinstance(document, dict) and document.keys() >= required:
-            return document
-    except (OSError, ValueError):
-        pass
-    digest = record.compute_event_digest(
-        event for _, event in record.read_events(run / record.EVENTS_FILE)
-    )
-    return summary.RunSummary(history.last_state).to_dict(
-        digest=digest,
-        executor="",
-        wall_seconds=history.wall,
-        local_baseline=summary.RunSummary(local_baseline.last_state) if local_baseline else None,
-    )
-
-
 def render_html_page(
     title: str, body: str, more_head: str = "", policy: str = CONTENT_SECURITY_POLICY
 ) -> str:
@@ -202,7 +134,7 @@ def render_html_page(
         more_head: further elements of the head as HTML
         policy: content security policy
     """
-    style = files("p2pftl.report").joinpath("report.css").read_text(encoding="utf-8")
+    style = files("p2pftl.report").joinpath("templates/report.css").read_text(encoding="utf-8")
     head = (
         make_tag("meta", charset="utf-8"),
         f'<meta http-equiv="Content-Security-Policy" content="{policy}">',

@@ -7,15 +7,15 @@ from collections.abc import Sequence
 from p2pftl.report.charts.lifecycle_bands import LIFECYCLE_LABELS
 from p2pftl.report.html import escape_text, make_html_table, make_tag
 from p2pftl.report.pages.scanners import build_twin_link
-from p2pftl.report.pages.sections import ReportData
 from p2pftl.results.formatting import NO_VALUE, format_metric, format_scanner
+from p2pftl.results.run_record import RunRecord
 from p2pftl.results.scanners.device_history import DeviceHistory
 from p2pftl.results.scanners.fleet import ScannerState
 
 HEALTH_PARTS = ("calibration", "noise", "uniformity", "tube", "data_freshness")
 
 
-def render_scanner_model_table(report: ReportData, names: Sequence[str]) -> str:
+def render_scanner_model_table(report: RunRecord, names: Sequence[str]) -> str:
     """Render a table with one row per twin, or "" if no twin has a device.
 
     Args:
@@ -46,11 +46,11 @@ def render_scanner_model_table(report: ReportData, names: Sequence[str]) -> str:
     )
 
 
-def _build_twin_row(report: ReportData, name: str) -> list[str]:
+def _build_twin_row(report: RunRecord, name: str) -> list[str]:
     device = report.history.devices[name]
     scanner = report.history.last_state.fleet.find_scanner(name) or ScannerState()
-    test = report.document["twins"].get(name, {}).get("test", {})
-    configuration = format_scanner(report.facts.get("twins", {}).get(name, {}).get("scanner"))
+    test = report.summary["twins"].get(name, {}).get("test", {})
+    configuration = format_scanner(report.raw_facts.get("twins", {}).get(name, {}).get("scanner"))
     state = device.lifecycle_changes[-1][1] if device.lifecycle_changes else ""
     return [
         make_tag("a", escape_text(name), href=build_twin_link(name)),

@@ -15,9 +15,10 @@ from p2pftl.report.charts.lifecycle_bands import (
 )
 from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.report.pages.sections import ReportData, render_legend
+from p2pftl.report.pages.sections import render_legend
 from p2pftl.report.pages.twin_page import render_timeline
 from p2pftl.results.formatting import NO_VALUE, format_metric
+from p2pftl.results.run_record import RunRecord
 from p2pftl.results.scanners.fleet import ScannerState
 
 MAX_LISTED_SCANNERS, MAX_DRAWN_SCANNERS = 100, 40
@@ -25,7 +26,7 @@ MAX_LISTED_SCANNERS, MAX_DRAWN_SCANNERS = 100, 40
 _FILE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
 
-def select_scanners(report: ReportData) -> list[str]:
+def select_scanners(report: RunRecord) -> list[str]:
     """Return the twins whose scanners are shown: all, or the most eventful ones if too many."""
     names = [
         name
@@ -35,7 +36,7 @@ def select_scanners(report: ReportData) -> list[str]:
     return _select_most_eventful(report, names, MAX_LISTED_SCANNERS)
 
 
-def _select_most_eventful(report: ReportData, names: Sequence[str], max_count: int) -> list[str]:
+def _select_most_eventful(report: RunRecord, names: Sequence[str], max_count: int) -> list[str]:
     """Return the twins with most quarantines and lifecycle changes, sorted by name."""
 
     def get_rank(name: str) -> tuple[int, int, str]:
@@ -45,7 +46,7 @@ def _select_most_eventful(report: ReportData, names: Sequence[str], max_count: i
     return sorted(sorted(names, key=get_rank)[:max_count])
 
 
-def render_scanners_section(report: ReportData, names: Sequence[str]) -> str:
+def render_scanners_section(report: RunRecord, names: Sequence[str]) -> str:
     """Render the section on the scanners, or "" if no twin has a device.
 
     Args:
@@ -107,7 +108,7 @@ def build_twin_link(name: str) -> str:
     return f"twins/{quote(name, safe='')}.html"
 
 
-def _build_scanner_cells(report: ReportData, name: str) -> list[str]:
+def _build_scanner_cells(report: RunRecord, name: str) -> list[str]:
     device = report.history.devices[name]
     scanner = report.history.last_state.fleet.find_scanner(name) or ScannerState()
     tube_life = next(

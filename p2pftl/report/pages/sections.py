@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pftl.metrics import Metric, MetricSet
+from p2pftl.metrics import Metric
 from p2pftl.report import narrative
 from p2pftl.report.charts import run_diagrams
 from p2pftl.report.charts import svg as charts
@@ -25,21 +23,20 @@ from p2pftl.results.formatting import (
     format_metric,
     format_scanner,
     format_seconds,
+    format_sentence,
     format_setting,
     format_test_sets,
     format_twin_data,
     format_wall_time,
-    get_group,
 )
 from p2pftl.results.history import (
     Curves,
-    IncidentSpan,
-    RunHistory,
     aggregate_by_round,
     aggregate_by_time,
 )
+from p2pftl.results.run_record import RunRecord
 from p2pftl.results.run_state import CLOUD
-from p2pftl.results.summary import SummaryDict, read_metrics
+from p2pftl.results.summary import SummaryDict
 from p2pftl.tasks.interfaces import join_names
 from p2pftl.terminal_text import rename_patients
 
@@ -50,76 +47,13 @@ MAX_NOTICES = 40
 UNLISTED_DATA_FACTS = ("classes", "group", "tests", "test_labels", "test_patients", "test_sites")
 
 
-@dataclass(frozen=True)
-class ReportData:
-    """The data of a report.
-
-    Attributes:
-        document: content of summary.json
-        local_baseline: history of the local-only baseline, if there was one
-        incident_spans: numbered incidents, in order of their start
-        previews: (twin, picture with its sample slices)
-        source_report: relative path of the source task's report, "" if there is none
-    """
-
-    document: SummaryDict
-    history: RunHistory
-    local_baseline: RunHistory | None
-    incident_spans: list[IncidentSpan]
-    previews: Sequence[tuple[str, Path]]
-    source_report: str = ""
-
-    @cached_property
-    def metrics(self) -> MetricSet:
-        """All metrics of the task."""
-        return read_metrics(self.document)
-
-    @property
-    def is_live(self) -> bool:
-        """Whether the run went by the real clock: at a site, or in a rehearsal."""
-        return self.history.last_state.is_live
-
-    @property
-    def site(self) -> str:
-        """Name of the site whose run this is; "" in the simulator and in a rehearsal."""
-        return self.history.last_state.site
-
-    @property
-    def title(self) -> str:
-        return f"{self.document['name'] or 'run'}{self.site and f' at site {self.site}'}"
-
-    @property
-    def test_set(self) -> str:
-        return f"this site's test {self.group}s" if self.site else "the common test set"
-
-    @property
-    def group(self) -> str:
-        """What the split keeps together: "patient", "block" or "image"."""
-        return get_group(self.facts.get("data", {}))
-
-    @property
-    def synthetic(self) -> bool:
-        """Whether the images are synthetic."""
-        return bool(self.history.last_state.plan and self.history.last_state.plan.synthetic)
-
-    @property
-    def has_detections(self) -> bool:
-        """Whether its pictures of results show boxes; those of other tasks explain themselves."""
-        return "map_50" in self.metrics
-
-    @property
-    def facts(self) -> Mapping[str, Any]:
-        """The facts of `RunPlanned`: twins, topology, policies, model and data."""
-        return self.history.last_state.plan.facts if self.history.last_state.plan else {}
-
-
-def render_run_headline(report: ReportData, privacy: str) -> str:
+def render_run_headline(report: RunRecord, privacy: str) -> str:
     """Render the title, a summary in words, the key figures and each twin's gain from exchange.
 
     Args:
         privacy: paragraphs on what secure aggregation and DP-SGD promise, as HTML
     """
-    document, history = report.document, report.history
+    document, history = report.summary, report.history
     badge = make_tag("span", "synthetic data", class_="badge") if report.synthetic else ""
     over = "p2pftl report"
     if report.site:
@@ -133,7 +67,7 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
         "p", escape_text(narrative.describe_outcome(document)), class_="lead"
     )
     suspects = history.last_state.suspicion.suspects | history.last_state.records.suspects
-    if attacks := narrative.describe_attacks(report.facts, suspects):
+    if attacks := narrative.describe_attacks(report.raw_facts, suspects):
         lead += make_tag("p", escape_text(attacks), class_="lead")
     if tolerated := history.last_state.robustness.get("tolerates"):
         text = f"Merging: {'; '.join(tolerated)}. That bounds their harm, and does not remove it."
@@ -145,8 +79,8 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
         lead += make_tag("p", escape_text(cloud), class_="lead")
     early_stop = history.last_state.describe_early_stop()
     if early_stop:
-        lead += make_tag("p", escape_text(narrative.format_sentence(early_stop)), class_="lead")
-    if tests := format_test_sets(report.facts.get("data", {})):
+        lead += make_tag("p", escape_text(format_sentence(early_stop)), class_="lead")
+    if tests := format_test_sets(report.raw_facts.get("data", {})):
         lead += make_tag("p", escape_text(f"Tests: {tests}."), class_="note")
     end = narrative.describe_run_status(document)
     lead += make_tag("p", escape_text(end), class_="warning") if end else ""
@@ -173,17 +107,17 @@ def render_run_headline(report: ReportData, privacy: str) -> str:
     return make_tag("header", top, lead) + figures + terms
 
 
-def list_final_scores(report: ReportData) -> list[tuple[str, float | None, float | None]]:
+def list_final_scores(report: RunRecord) -> list[tuple[str, float | None, float | None]]:
     """Return (twin, local-only baseline, with exchange) of the leading metric on the test set."""
     return [
         (name, _get_baseline_score(report, name), twin["test"].get(report.metrics.leading.key))
-        for name, twin in report.document["twins"].items()
+        for name, twin in report.summary["twins"].items()
     ]
 
 
-def render_data_notes(report: ReportData) -> str:
+def render_data_notes(report: RunRecord) -> str:
     """Render what the reader of the data left out, changed or guessed."""
-    texts = report.document.get("data_notes", ())
+    texts = report.summary.get("data_notes", ())
     if report.site:  # "ct-01: E328 text"
         texts = [re.sub(r"^(\S+:) (\S+)", r"\2 \1", text) for text in texts]
     notes = [note.partition(" ") for note in texts]
@@ -195,10 +129,10 @@ def render_data_notes(report: ReportData) -> str:
     return make_tag("section", heading, make_tag("ul", *items)) if items else ""
 
 
-def render_learning_curves(report: ReportData) -> str:
+def render_learning_curves(report: RunRecord) -> str:
     """Render the curves of test score, validation score and training loss, by time and by round."""
     history, local_baseline = report.history, report.local_baseline
-    if report.site and not report.document["twins"]:
+    if report.site and not report.summary["twins"]:
         return ""
     figures = []
     for split in ("test", "validation"):
@@ -234,14 +168,14 @@ def render_learning_curves(report: ReportData) -> str:
     )
 
 
-def render_topology_section(report: ReportData) -> str:
+def render_topology_section(report: RunRecord) -> str:
     """Render the topology with its traffic, its key figures and the weights given in merges."""
-    facts = report.facts.get("topology", {})
+    facts = report.raw_facts.get("topology", {})
     kind = str(facts.get("kind", NO_VALUE)).replace("_", " ")
     degrees = ", ".join(
         f"{facts[f'degree_{key}']:g}" for key in ("min", "mean", "max") if f"degree_{key}" in facts
     )
-    consensus_distance = report.document.get("consensus_distance")
+    consensus_distance = report.summary.get("consensus_distance")
     values = {
         "kind": kind if facts.get("static", True) else f"{kind}, changes each round",
         "twins, edges": f"{facts.get('twins', NO_VALUE)}, {facts.get('edges', NO_VALUE)}",
@@ -272,7 +206,7 @@ def render_topology_section(report: ReportData) -> str:
         "Edges are stronger and wider the more bytes they carried; dotted ones carried none. Twins"
         f" are coloured by their last {report.metrics.leading.title}."
     )
-    text += " Scripted attackers have a red ring." * ("attackers" in report.document)
+    text += " Scripted attackers have a red ring." * ("attackers" in report.summary)
     return make_tag(
         "section",
         make_tag("h2", "Who learnt from whom"),
@@ -282,7 +216,7 @@ def render_topology_section(report: ReportData) -> str:
     )
 
 
-def render_incident_timeline(report: ReportData) -> str:
+def render_incident_timeline(report: RunRecord) -> str:
     """Render the timeline of the run, and a list of the incidents and their consequences."""
     items = []
     for span, text in narrative.describe_incidents(report.history, report.incident_spans):
@@ -337,7 +271,7 @@ def render_incident_timeline(report: ReportData) -> str:
     )
 
 
-def _render_live_incidents(report: ReportData, absences: Sequence[str]) -> str:
+def _render_live_incidents(report: RunRecord, absences: Sequence[str]) -> str:
     """Render the list items `absences`, and the last notices of the node."""
     notices = report.history.notices
     lines = [
@@ -351,9 +285,9 @@ def _render_live_incidents(report: ReportData, absences: Sequence[str]) -> str:
     return parts or make_tag("p", "No absence or failure was noticed.")
 
 
-def render_twin_tables(report: ReportData) -> str:
+def render_twin_tables(report: RunRecord) -> str:
     """Render two tables: the scores of every twin, and its scanner and data."""
-    document, lead = report.document, report.metrics.leading
+    document, lead = report.summary, report.metrics.leading
     if report.site and not document["twins"]:
         return ""
     attackers, has_best = document.get("attackers", ()), "privacy" not in document
@@ -419,11 +353,11 @@ def render_twin_tables(report: ReportData) -> str:
     return make_tag("section", *top, heading, _render_shard_table(report, names))
 
 
-def _explain_twin_table(report: ReportData, has_best: bool) -> str:
+def _explain_twin_table(report: RunRecord, has_best: bool) -> str:
     """Explain the marks and columns that the table of twins has."""
     title = report.metrics.leading.title
     words = [
-        "▲ best and ▼ worst of a column" + ", attackers aside" * ("attackers" in report.document)
+        "▲ best and ▼ worst of a column" + ", attackers aside" * ("attackers" in report.summary)
     ]
     if report.local_baseline:
         words.append(f"gain: how much better test {title} is than the twin's local-only baseline")
@@ -436,13 +370,21 @@ def _explain_twin_table(report: ReportData, has_best: bool) -> str:
     return "; ".join([*words, f"#2: second incarnation, after {cause}."])
 
 
-def render_sample_slices(report: ReportData) -> str:
+def _list_previews(report: RunRecord) -> list[tuple[str, Path]]:
+    files = []
+    for name in report.state.rows:
+        found, first = (report.folder / "previews" / f"{name}{end}.png" for end in ("-found", ""))
+        files += [(name, file) for file in (found, first) if file.is_file()][:1]
+    return files
+
+
+def render_sample_slices(report: RunRecord) -> str:
     """Render one picture of slices per scanner configuration, or "" if there are none."""
     figures: list[str] = []
     seen: set[str] = set()
     bytes_left = MAX_SLICE_BYTES
-    for name, file in report.previews:
-        configuration = report.facts.get("twins", {}).get(name, {}).get("scanner") or {}
+    for name, file in _list_previews(report):
+        configuration = report.raw_facts.get("twins", {}).get(name, {}).get("scanner") or {}
         key = (
             repr(sorted(configuration.items()))
             if configuration and file.stem == name
@@ -476,7 +418,7 @@ def render_sample_slices(report: ReportData) -> str:
         if report.synthetic
         else "Sample slices, one per scanner configuration."
     )
-    has_results = any(file.stem != name for name, file in report.previews)
+    has_results = any(file.stem != name for name, file in _list_previews(report))
     shows_results = has_results and not report.has_detections
     if shows_results:
         hint = "What each twin's model makes of test images at the end."
@@ -493,9 +435,9 @@ def render_sample_slices(report: ReportData) -> str:
     )
 
 
-def render_rerun_instructions(report: ReportData) -> str:
+def render_rerun_instructions(report: RunRecord) -> str:
     """Render the commands that repeat the run, and its settings and package versions."""
-    document, facts, source = report.document, report.facts, report.facts.get("source")
+    document, facts, source = report.summary, report.raw_facts, report.raw_facts.get("source")
     executor = (
         f" --executor {document['executor']}"
         if document.get("executor") in ("local", "ray")
@@ -546,12 +488,12 @@ def render_rerun_instructions(report: ReportData) -> str:
     ]
     right += [
         (
-            escape_text(f"data {rename_patients(key, report.group)}"),
+            escape_text(f"data {rename_patients(key, report.facts.group)}"),
             escape_text(format_setting(value)),
         )
         for key, value in data.items()
         if key not in UNLISTED_DATA_FACTS
-        and (key, report.group) != ("patients", "image")
+        and (key, report.facts.group) != ("patients", "image")
         and not (report.site and (key == "split" or not document["twins"]))
     ]
     tables = make_tag(
@@ -570,21 +512,21 @@ def render_rerun_instructions(report: ReportData) -> str:
     )
 
 
-def _render_source_link(report: ReportData) -> str:
+def _render_source_link(report: RunRecord) -> str:
     """Render a sentence on the source task with a link to its report, "" if there was none."""
-    source = report.facts.get("source")
+    source = report.raw_facts.get("source")
     if not source:
         return ""
     text = narrative.describe_source_task(source)
-    if report.source_report:
-        link = make_tag("a", "Its report", href=report.source_report) + "."
+    if (report.folder / "source/report.html").is_file():
+        link = make_tag("a", "Its report", href="source/report.html") + "."
     else:
         link = ""
     return make_tag("p", escape_text(text), " ", link, class_="lead")
 
 
-def _render_key_figures(report: ReportData, local_baseline: SummaryDict | None) -> list[str]:
-    document, (lead, *others) = report.document, report.metrics.headline
+def _render_key_figures(report: RunRecord, local_baseline: SummaryDict | None) -> list[str]:
+    document, (lead, *others) = report.summary, report.metrics.headline
     mean, messages = document["mean"], document["messages"]
     figures = [
         (
@@ -635,7 +577,7 @@ def render_key_figure(name: str, value: str, detail: str = "") -> str:
 
 
 def _draw_curve_pair(
-    report: ReportData, name: str, curves: Curves, baseline_curves: Curves
+    report: RunRecord, name: str, curves: Curves, baseline_curves: Curves
 ) -> list[str]:
     """Draw the curves over virtual time and over rounds; [] if there are fewer than two rounds."""
     over_time, over_rounds = build_curve_plots(report, name, curves, baseline_curves)
@@ -645,7 +587,7 @@ def _draw_curve_pair(
 
 
 def build_curve_plots(
-    report: ReportData, name: str, curves: Curves, baseline_curves: Curves
+    report: RunRecord, name: str, curves: Curves, baseline_curves: Curves
 ) -> tuple[Plot, Plot]:
     """Return the plots of the twins' curves over virtual time and over rounds.
 
@@ -678,7 +620,7 @@ def build_curve_plots(
     return over_time, over_rounds
 
 
-def _draw_influence_matrix(report: ReportData) -> str:
+def _draw_influence_matrix(report: RunRecord) -> str:
     """Draw the weight that each twin (row) gave to each participant (column) in its merges."""
     names = [*report.history.last_state.rows, *([CLOUD] if report.history.last_state.cloud else [])]
     if not report.history.influence or len(names) > 26:
@@ -717,7 +659,7 @@ def select_listed_twins(document: SummaryDict, lead: Metric) -> list[str]:
     return [name for name in names if name in chosen]
 
 
-def _render_shard_table(report: ReportData, names: Sequence[str]) -> str:
+def _render_shard_table(report: RunRecord, names: Sequence[str]) -> str:
     """Render the scanner, the sizes of the data sets and the neighbours of each twin."""
     classes = report.history.last_state.plan.classes if report.history.last_state.plan else ()
     heads = [
@@ -729,7 +671,7 @@ def _render_shard_table(report: ReportData, names: Sequence[str]) -> str:
         ">slice, mm",
         ">offset, HU",
         ">speed",
-        f">{report.group}s",
+        f">{report.facts.group}s",
         ">train",
         ">val.",
         ">test",
@@ -738,7 +680,10 @@ def _render_shard_table(report: ReportData, names: Sequence[str]) -> str:
     ]
     rows = []
     for name in names:
-        facts, shard = report.facts.get("twins", {}).get(name, {}), report.history.shards.get(name)
+        facts, shard = (
+            report.raw_facts.get("twins", {}).get(name, {}),
+            report.history.shards.get(name),
+        )
         scanner = facts.get("scanner") or (dict(shard.scanner) if shard else {})
         cells = [
             f"{name} ({format_twin_data(name, facts)})" if "domain" in facts else name,
@@ -770,9 +715,9 @@ def _render_shard_table(report: ReportData, names: Sequence[str]) -> str:
     return table + make_tag("p", class_keys, class_="legend") + ("" if report.site else terms)
 
 
-def get_label_counts(report: ReportData, name: str) -> list[int]:
+def get_label_counts(report: RunRecord, name: str) -> list[int]:
     """Return the number of a twin's images in each class."""
-    planned = report.facts.get("twins", {}).get(name, {}).get("labels")
+    planned = report.raw_facts.get("twins", {}).get(name, {}).get("labels")
     if planned is not None:  # empty for masks and values, where a shard counts all as class 0
         return list(planned.values())
     shard = report.history.shards.get(name)
@@ -797,7 +742,7 @@ def render_legend(*items: tuple[str, str]) -> str:
     )
 
 
-def _get_baseline_score(report: ReportData, twin: str) -> float | None:
+def _get_baseline_score(report: RunRecord, twin: str) -> float | None:
     """Return the leading metric of a twin on the test set in the local-only baseline."""
     row = report.local_baseline.last_state.rows.get(twin) if report.local_baseline else None
     value = row.metrics.get("test", {}).get(report.metrics.leading.key) if row else None

@@ -7,16 +7,16 @@ from typing import Any
 
 from p2pftl.report.charts import svg as charts
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.report.pages.sections import ReportData
 from p2pftl.results.formatting import NO_VALUE, format_metric
+from p2pftl.results.run_record import RunRecord
 from p2pftl.results.run_state import VACANT
 from p2pftl.results.sites import name_total
 from p2pftl.tasks.interfaces import join_names
 
 
-def render_sites(report: ReportData) -> str:
+def render_sites(report: RunRecord) -> str:
     """Render a row for each twin of the federation, and their sum."""
-    twins, total = report.document["sites"]["twins"], report.document["sites"]["total"]
+    twins, total = report.summary["sites"]["twins"], report.summary["sites"]["total"]
     heads = ["twin", "site", "state", ">rounds", ">training images", ">test images", "test scores"]
     heads += [f">{escape_text(metric.title)}" for metric in report.metrics]
     rows = []
@@ -29,9 +29,9 @@ def render_sites(report: ReportData) -> str:
         cells = ["sum", name_total(total), "", "", *_format_results(report, total, "final")]
         rows.append([make_tag("b", escape_text(cell)) if cell else "" for cell in cells])
     text = (
-        f"Each row is that twin's own model on its own site's test {report.group}s, so rows are not"
-        " comparable. The figures of other sites are as they reported them, and cannot be checked"
-        " here."
+        f"Each row is that twin's own model on its own site's test {report.facts.group}s, so rows"
+        " are not comparable. The figures of other sites are as they reported them, and cannot be"
+        " checked here."
     )
     return make_tag(
         "section",
@@ -41,12 +41,12 @@ def render_sites(report: ReportData) -> str:
         make_tag("p", escape_text(_explain_total(report, total)), class_="terms"),
         _draw_total_confusion(report, total) if total and "confusion" in total["test"] else "",
         make_tag("p", "Except for the timeline, all that follows is of this site only.")
-        if report.document["twins"]
+        if report.summary["twins"]
         else "",
     )
 
 
-def _format_results(report: ReportData, entry: Mapping[str, Any], note: str) -> list[str]:
+def _format_results(report: RunRecord, entry: Mapping[str, Any], note: str) -> list[str]:
     scores, weighted = entry["test"] or {}, entry.get("weighted", ())
     return [
         *(f"{entry[key]:,}" if entry[key] else NO_VALUE for key in ("train_images", "test_images")),
@@ -55,15 +55,15 @@ def _format_results(report: ReportData, entry: Mapping[str, Any], note: str) -> 
     ]
 
 
-def _describe_scores(report: ReportData, twin: Mapping[str, Any]) -> str:
+def _describe_scores(report: RunRecord, twin: Mapping[str, Any]) -> str:
     if after := twin["tested_after"]:
-        return "final" if after == report.document["rounds"] else f"after round {after}"
+        return "final" if after == report.summary["rounds"] else f"after round {after}"
     if twin["site"] == report.site or twin["state"] == VACANT:
         return "none"
     return "not shared" if twin["state"] == "done" else "none received"
 
 
-def _explain_total(report: ReportData, total: Mapping[str, Any] | None) -> str:
+def _explain_total(report: RunRecord, total: Mapping[str, Any] | None) -> str:
     if total is None:
         return "There is no sum: fewer than two twins have final scores that are known here."
     text = "The sum pools the final scores of different models; no single model was tested on all."
@@ -76,7 +76,7 @@ def _explain_total(report: ReportData, total: Mapping[str, Any] | None) -> str:
     return text
 
 
-def _draw_total_confusion(report: ReportData, total: Mapping[str, Any]) -> str:
+def _draw_total_confusion(report: RunRecord, total: Mapping[str, Any]) -> str:
     plan, matrix = report.history.last_state.plan, total["test"]["confusion"]
     names = plan.classes if plan and len(plan.classes) == len(matrix) else ()
     title = f"Summed confusion matrix of {name_total(total)}"

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.report.narrative import format_sentence
-from p2pftl.results.formatting import format_seconds
+from p2pftl.results.formatting import format_seconds, format_sentence
 from p2pftl.results.suspicion import ROUNDS_FOR_SUSPICION, SuspicionTracker, abbreviate_names
 
 MAX_ROWS = 24

@@ -9,15 +9,16 @@ from p2pftl.report.charts import svg as charts
 from p2pftl.report.charts.svg import Plot
 from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.report.pages.sections import ReportData, render_legend
+from p2pftl.report.pages.sections import render_legend
 from p2pftl.results.formatting import NO_VALUE, format_bytes, format_setting
 from p2pftl.results.history import RunHistory, aggregate_by_bytes, aggregate_by_time
+from p2pftl.results.run_record import RunRecord
 from p2pftl.results.run_state import CLOUD
 
 MAX_SENDERS = 40
 
 
-def render_traffic_section(report: ReportData) -> str:
+def render_traffic_section(report: RunRecord) -> str:
     """Render the section on traffic."""
     history = report.history
     rows, plot = list_bytes_sent(history), build_score_by_bytes(report)
@@ -54,7 +55,7 @@ def list_bytes_sent(history: RunHistory) -> list[tuple[str, float, float]]:
     ]
 
 
-def build_score_by_bytes(report: ReportData) -> Plot | None:
+def build_score_by_bytes(report: RunRecord) -> Plot | None:
     """Return the mean score of the twins against the bytes that all had sent by then, if any.
 
     The local-only baseline sends nothing, so its last score is drawn as a horizontal line.
@@ -73,9 +74,9 @@ def build_score_by_bytes(report: ReportData) -> Plot | None:
     return Plot(title, label, bands, baseline_bands=baseline_bands)
 
 
-def _render_message_facts(report: ReportData) -> str:
+def _render_message_facts(report: RunRecord) -> str:
     """Render a table of the content and the size of a message, compared with plain float32."""
-    run_state, facts = report.history.last_state, report.facts
+    run_state, facts = report.history.last_state, report.raw_facts
     shared, predicted = facts.get("model", {}).get("shared"), facts.get("predicted", {})
     if not run_state.messages_sent or not shared:
         return ""

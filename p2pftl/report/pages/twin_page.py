@@ -22,9 +22,10 @@ from p2pftl.report.charts.lifecycle_bands import (
 )
 from p2pftl.report.glossary import render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.report.pages.sections import ReportData, render_key_figure, render_legend
+from p2pftl.report.pages.sections import render_key_figure, render_legend
 from p2pftl.results.formatting import NO_VALUE, format_count, format_metric, format_scanner
 from p2pftl.results.history import MergeWeight, RunHistory
+from p2pftl.results.run_record import RunRecord
 from p2pftl.results.run_state import CLOUD
 from p2pftl.results.scanners.device_history import DeviceHistory, QuarantineWindow
 from p2pftl.results.scanners.fleet import ScannerState
@@ -45,7 +46,7 @@ class TwinReport:
         name: name of the twin
     """
 
-    report_data: ReportData
+    report_data: RunRecord
     name: str
 
     @property
@@ -82,11 +83,11 @@ def _render_twin_header(subject: TwinReport) -> str:
     back = make_tag(
         "p",
         make_tag("a", "p2pftl report", href="../report.html"),
-        escape_text(f" · {report.document['name'] or 'run'}"),
+        escape_text(f" · {report.summary['name'] or 'run'}"),
         class_="over",
     )
     badge = make_tag("span", "synthetic data", class_="badge") if report.synthetic else ""
-    scanner = format_scanner(report.facts.get("twins", {}).get(name, {}).get("scanner"))
+    scanner = format_scanner(report.raw_facts.get("twins", {}).get(name, {}).get("scanner"))
     scanner_text = f" ({scanner})" if scanner else ""
     lead = (
         f"{name} is the twin of a CT scanner{scanner_text}. {_describe_device_life(subject.device)}"
@@ -300,7 +301,7 @@ def draw_qa_charts(device: DeviceHistory, policy: QaPolicy) -> list[str]:
 
 def _render_qa_charts(subject: TwinReport) -> str:
     figures = draw_qa_charts(
-        subject.device, read_qa_policy(subject.report_data.facts, subject.name)
+        subject.device, read_qa_policy(subject.report_data.raw_facts, subject.name)
     )
     if not figures:
         return make_tag(

@@ -7,8 +7,13 @@ from typing import Any
 
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
+from rich.table import Table as RichTable
+from rich.text import Text
 
+from p2pftl.results.table import Table
 from p2pftl.terminal_text import escape_control_characters
+
+CELL_STYLES = {"good": "green", "warn": "yellow", "bad": "red", "dim": "dim", "strong": "bold"}
 
 
 class TerminalConsole(Console):
@@ -23,3 +28,20 @@ class TerminalConsole(Console):
         """Render an object; it calls this for each object within it."""
         for text, style, control in super().render(renderable, options):
             yield Segment(text if control else escape_control_characters(text), style, control)
+
+
+def make_rich_table(table: Table) -> RichTable:
+    """Convert a table for the terminal; it has no header if all headings are empty."""
+    shown = RichTable(
+        box=None,
+        pad_edge=False,
+        show_header=any(table.titles),
+        header_style="dim",
+        caption=table.caption or None,
+        caption_justify="left",
+    )
+    for title, is_right in zip(table.titles, table.right_aligned, strict=True):
+        shown.add_column(title, justify="right" if is_right else "left", overflow="fold")
+    for row in table.iterate_cells():
+        shown.add_row(*(Text(str(cell), CELL_STYLES.get(cell.style, "")) for cell in row))
+    return shown

@@ -3,7 +3,6 @@
 import csv
 import html
 import re
-import sys
 from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
@@ -104,7 +103,7 @@ def test_the_curve_of_each_metric_has_the_numbers_of_the_events(figures, tmp_pat
 
 
 def test_tables_have_the_numbers_of_the_run(run, figures, tmp_path):
-    summary = run_report.load_report_data(run).document
+    summary = run_report.load_run(run).summary
     sent = read_rows(figures["traffic"], tmp_path)
     assert sum(int(row["delivered"]) + int(row["lost"]) for row in sent) == summary["bytes_sent"]
     true_clear = read_rows(figures["confusion"], tmp_path)[0]
@@ -223,7 +222,7 @@ def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
     assert float(trust[-1]["value"]) == pytest.approx(last.metrics["accuracy"])
     assert_readable(figures["recovery_ct-02"])
     water = [row for row in read_rows(figures["ct-02/water"], tmp_path) if row["series"] == "value"]
-    measured = run_report.load_report_data(device_run).history.devices["ct-02"].qa_measurements
+    measured = run_report.load_run(device_run).history.devices["ct-02"].qa_measurements
     assert [float(row["value"]) for row in water] == pytest.approx([qa.mean for qa in measured])
     assert "simulated scanner" in figures["ct-02/water"].note
     assert_readable(figures["ct-02/noise"])
@@ -283,11 +282,7 @@ def test_names_are_drawn_as_they_are(tmp_path):
         assert {"$a_$ <&>", r"bell\x07", "_rest"} < set(read_texts(figures[name], tmp_path))
 
 
-def test_without_matplotlib_pictures_are_refused_and_tables_written(figures, tmp_path, monkeypatch):
-    monkeypatch.setitem(sys.modules, "matplotlib", None)
-    with pytest.raises(UsageError, match=r"E620.*pip install matplotlib"):
-        figures["accuracy"].save(tmp_path / "x.pdf")
-    assert read_rows(figures["accuracy"], tmp_path)
+def test_an_unknown_format_is_refused(figures, tmp_path):
     with pytest.raises(UsageError, match=r"E613.*\.jpg"):
         figures["accuracy"].save(tmp_path / "x.jpg")
 

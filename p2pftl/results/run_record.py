@@ -1,0 +1,120 @@
+"""Load the results of a run from its folder, in one pass over its events."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from p2pftl.metrics import MetricSet
+from p2pftl.results.history import IncidentSpan, RunHistory, build_history
+from p2pftl.results.plan_facts import PlanFacts
+from p2pftl.results.record import EVENTS_FILE, compute_event_digest, read_events
+from p2pftl.results.run_state import RunState
+from p2pftl.results.summary import SUMMARY_FILE, RunSummary, SummaryDict, read_metrics
+
+LOCAL_BASELINE_FOLDER = "local_baseline"
+REQUIRED_SUMMARY_KEYS = frozenset({
+    "name", "seed", "digest", "executor", "rounds", "virtual_seconds", "wall_seconds",
+    "bytes_sent", "messages", "degraded", "status", "twins", "mean", "metrics",
+})  # fmt: skip
+
+
+@dataclass(frozen=True)
+class RunRecord:
+    """The results of a run, from which pages, figures and tables are made.
+
+    Attributes:
+        summary: content of summary.json
+        local_baseline: history of the local-only baseline, if it ran to its end
+    """
+
+    folder: Path
+    summary: SummaryDict
+    history: RunHistory
+    local_baseline: RunHistory | None = None
+
+    @property
+    def state(self) -> RunState:
+        """The state after the last event."""
+        return self.history.last_state
+
+    @property
+    def facts(self) -> PlanFacts:
+        return self.state.facts
+
+    @property
+    def raw_facts(self):  # type: ignore[no-untyped-def]  # TRANSITION: goes with the last old page
+        return self.state.plan.facts if self.state.plan else {}
+
+    @cached_property
+    def metrics(self) -> MetricSet:
+        return read_metrics(self.summary)
+
+    @cached_property
+    def incident_spans(self) -> list[IncidentSpan]:
+        """The incidents, numbered in order of their start."""
+        return self.history.number_incidents()
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        return self.state.plan.classes if self.state.plan else ()
+
+    @property
+    def synthetic(self) -> bool:
+        return bool(self.state.plan and self.state.plan.synthetic)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the run went by the real clock: at a site, or in a rehearsal."""
+        return self.state.is_live
+
+    @property
+    def site(self) -> str:
+        """Name of the site whose run this is; "" in the simulator and in a rehearsal."""
+        return self.state.site
+
+    @property
+    def title(self) -> str:
+        return f"{self.summary['name'] or 'run'}{self.site and f' at site {self.site}'}"
+
+    @property
+    def test_set(self) -> str:
+        return f"this site's test {self.facts.group}s" if self.site else "the common test set"
+
+    @property
+    def has_detections(self) -> bool:
+        """Whether its pictures of results show boxes; those of other tasks explain themselves."""
+        return "map_50" in self.metrics
+
+
+def load_run(folder: Path) -> RunRecord:
+    """Read the events and the summary of a run, and the events of its local-only baseline.
+
+    Raises:
+        CheckpointError: E501 or E505 when the events cannot be read
+    """
+    history = build_history(read_events(folder / EVENTS_FILE))
+    file = folder / LOCAL_BASELINE_FOLDER / EVENTS_FILE
+    baseline = build_history(read_events(file)) if file.is_file() else None
+    if baseline and baseline.last_state.status not in ("done", "degraded"):
+        baseline = None
+    return RunRecord(folder, _load_summary(folder, history, baseline), history, baseline)
+
+
+def _load_summary(folder: Path, history: RunHistory, baseline: RunHistory | None) -> SummaryDict:
+    """Read summary.json; compute it from the events if the run was killed before it was written."""
+    try:
+        document: SummaryDict = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))
+        required = REQUIRED_SUMMARY_KEYS | ({"sites"} if history.last_state.site else set())
+        if isinstance(document, dict) and document.keys() >= required:
+            return document
+    except (OSError, ValueError):
+        pass
+    return RunSummary(history.last_state).to_dict(
+        digest=compute_event_digest(event for _, event in read_events(folder / EVENTS_FILE)),
+        executor="",
+        wall_seconds=history.wall,
+        local_baseline=RunSummary(baseline.last_state) if baseline else None,
+    )
