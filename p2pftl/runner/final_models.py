@@ -17,6 +17,7 @@ from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.errors import CheckpointError
 from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
+from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.networks.model_file import (
     BACKBONE_FOLDER,
     encode_card,
@@ -28,6 +29,7 @@ from p2pftl.results.formatting import format_bytes
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
 from p2pftl.simulation.interfaces import ModelSource
+from p2pftl.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.tasks.model_info import read_constants
 from p2pftl.tasks.probes import record_answers
 
@@ -80,7 +82,7 @@ def save_final_models(
     """
     saved_names = _select_saved_names(plan)
     is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
-    probe = partial(record_answers, plan.scenario.task, plan.data_shape)
+    query = partial(_describe_model, plan.scenario.task, plan.data_shape)
     distance = _ConsensusDistance(_find_compared_ranges(plan))
     attackers = list_attackers(plan.scenario.attacks)
     for twin in living:
@@ -91,10 +93,10 @@ def save_final_models(
             continue
         best = executor.best_vector(twin)
         models = {folder: vector} | ({} if best is None else {folder / BEST_FOLDER: best})
-        answers = executor.query_models(twin, probe) if run_digest and is_whole else [None, None]
-        for (place, model), recorded in zip(models.items(), answers, strict=False):
+        entries = executor.query_models(twin, query) if run_digest and is_whole else [{}, {}]
+        for (place, model), own in zip(models.items(), entries, strict=False):
             saved = _select_tensors(plan, model, saved_names)
-            card = {**cards[twin], "run_digest": run_digest, "answers": recorded}
+            card = {**cards[twin], "run_digest": run_digest, "answers": None, **own}
             card |= {"backbone": frozen.digest} if frozen.digest else {}
             try:
                 _save_model(plan, {**saved, **frozen.tensors}, place / f"{twin}.safetensors", card)
@@ -102,6 +104,13 @@ def save_final_models(
                 size = len(living) * len(models) * sum(part.nbytes for part in saved.values())
                 raise _make_disk_error(folder, size, error) from error
     return distance.value
+
+
+def _describe_model(
+    policy: TaskPolicy, shape: DataShape, task: Task, vector: Vector, data: CurrentData
+) -> dict[str, Any]:
+    """Return the entries of a card that only the process of the twin can compute."""
+    return {"answers": record_answers(policy, shape, task, vector)}
 
 
 def _find_compared_ranges(plan: Plan) -> Ranges:

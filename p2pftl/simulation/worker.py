@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 from p2pftl import codes
 from p2pftl.errors import DataError, P2pftlError
-from p2pftl.learning.interfaces import Task
+from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.optional import suggest_install
 from p2pftl.params import Vector
 from p2pftl.policy_files import locate_error
@@ -54,8 +54,8 @@ def split_private_keys(
 
 
 T = TypeVar("T")
-ModelQuery = Callable[[Task, Vector], T]
-"""Computes something with a twin's task and one of its models, in the process of the twin."""
+ModelQuery = Callable[[Task, Vector, CurrentData], T]
+"""Computes something with a twin's task, one of its models and its present data, in its process."""
 
 AdvanceOrder = tuple[str, float]
 """Name of a participant, and the virtual time up to which it may advance."""
@@ -271,10 +271,12 @@ class Worker:
 def query_twin_models(twin: Twin, query: ModelQuery[T]) -> list[T]:
     """Call `query` with a twin's last model, and with its best one if it has one."""
     last, best = twin.vector, twin.best_vector
-    result = query(twin.task, last)
+    data, link = twin.get_data(), twin.device_link
+    data = replace(data, cohorts={**data.cohorts, **(link.current_test().cohorts if link else {})})
+    result = query(twin.task, last, data)
     if best is None:
         return [result]
-    return [result, result if (best == last).all() else query(twin.task, best)]
+    return [result, result if (best == last).all() else query(twin.task, best, data)]
 
 
 def convert_error(subject: str, error: Exception) -> P2pftlError:
