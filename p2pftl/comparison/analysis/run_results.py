@@ -10,7 +10,6 @@ from operator import itemgetter
 from statistics import fmean
 from typing import Any
 
-from p2pftl.comparison.analysis.partial_scores import PartialScores, average_twins
 from p2pftl.comparison.analysis.predictions import (
     PREDICTION_METRICS,
     RunPredictions,
@@ -25,6 +24,7 @@ from p2pftl.events import (
     TrainingFinished,
 )
 from p2pftl.metrics import Metric, MetricSet
+from p2pftl.results.evaluation.partial_scores import PartialScores, average_twins
 from p2pftl.results.formatting import get_group
 from p2pftl.results.history import CurvePoint, Curves, RunHistory
 from p2pftl.results.summary import average_metrics, read_metrics

@@ -10,10 +10,10 @@ from statistics import fmean
 
 import numpy as np
 
-from p2pftl.comparison.analysis.partial_scores import PartialScores
 from p2pftl.comparison.analysis.statistics import Interval, compute_percentile_interval
 from p2pftl.comparison.analysis.table import ComparisonResults
 from p2pftl.report.html import escape_text, make_html_table, make_tag
+from p2pftl.results.evaluation.partial_scores import PartialScores
 from p2pftl.results.formatting import NO_VALUE, format_metric
 
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pftl.comparison.analysis.partial_scores import PartialScores, average_twins
 from p2pftl.comparison.analysis.run_results import RunResult
 from p2pftl.comparison.analysis.table import ComparisonResults
 from p2pftl.comparison.output.html_report import ComparisonInfo, render_comparison_page
 from p2pftl.comparison.output.per_part_results import format_parts_csv
 from p2pftl.comparison.run_matrix import Variant, load_variants
+from p2pftl.results.evaluation.partial_scores import PartialScores, average_twins
 from p2pftl.tasks.segmentation.policy import SEGMENTATION_METRICS
 
 VARIANTS = {"alone": 0.0, "gossip": 0.05}

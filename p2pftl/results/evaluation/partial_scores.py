@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
-from p2pftl.comparison.analysis.predictions import Floats
+Floats = npt.NDArray[np.float64]
 
 SUFFIX = "_by_patient"
 """Of the key of a score: METRIC_by_patient holds the values of the test patients by part."""
