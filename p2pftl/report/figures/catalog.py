@@ -8,11 +8,12 @@ from pathlib import Path
 
 from p2pftl.report.charts import run_diagrams
 from p2pftl.report.charts.svg import MAX_TWIN_CURVES
-from p2pftl.report.figures.curves import CurveChart, RecoveryChart
+from p2pftl.report.figures.curves import CurveChart
 from p2pftl.report.figures.devices import list_scanner_charts
 from p2pftl.report.figures.figure import Charts, Figure, collect_figures
 from p2pftl.report.figures.pairs import CONFUSION_LABELS, MatrixChart, NetworkChart
 from p2pftl.report.figures.rows import BarChart, Period, ScoreChart, TimelineChart
+from p2pftl.report.figures.scanner_charts import RecoveryChart
 from p2pftl.report.pages import confusion, sections, traffic
 from p2pftl.report.pages.recovery_section import list_withheld_spans
 from p2pftl.results.history import RunHistory

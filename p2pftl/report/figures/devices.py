@@ -12,9 +12,9 @@ from p2pftl.report.charts.lifecycle_bands import (
     build_lifecycle_tracks,
     read_qa_policy,
 )
-from p2pftl.report.figures.curves import ScannerChart
 from p2pftl.report.figures.figure import Charts, Figure, collect_figures, make_file_name
 from p2pftl.report.figures.rows import Period, TimelineChart
+from p2pftl.report.figures.scanner_charts import ScannerChart
 from p2pftl.report.pages import scanners
 from p2pftl.report.pages.twin_page import draw_qa_charts
 from p2pftl.report.scanner import dose_section, phantom_section

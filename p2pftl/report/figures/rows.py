@@ -6,12 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from p2pftl.report.figures.curves import (
-    convert_day,
-    label_dates,
-    mark_incidents,
-    mark_learning_start,
-)
+from p2pftl.report.figures.curves import mark_incidents
 from p2pftl.report.figures.figure import (
     BLUE,
     COLUMN_WIDTH,
@@ -25,6 +20,11 @@ from p2pftl.report.figures.figure import (
     SKY,
     VERMILION,
     YELLOW,
+)
+from p2pftl.report.figures.scanner_charts import (
+    convert_day,
+    label_dates,
+    mark_learning_start,
 )
 
 if TYPE_CHECKING:
