@@ -61,6 +61,7 @@ nav:
       - Use your own network: own-network.md
       - Write an aggregator: own-aggregator.md
       - Extend anything else: extending.md
+      - Judge a model: evaluation.md
       - Predict and export: models.md
       - Work from Python: python.md
       - Make figures for a paper: figures.md

@@ -22,7 +22,8 @@ from typing import Any
 import numpy as np
 
 import p2pftl
-from p2pftl.results.summary import SUMMARY_FILE, compute_confidence_interval
+from p2pftl.results.evaluation.intervals import compute_confidence_interval
+from p2pftl.results.summary import SUMMARY_FILE
 
 Settings = Mapping[str, Any]
 ATTACK_SCENARIO = Path(__file__).parents[1] / "scenarios" / "attack.yaml"

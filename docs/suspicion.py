@@ -20,7 +20,7 @@ from torch import nn
 import p2pftl
 from p2pftl.data.cohort import PatientSplit, Sample
 from p2pftl.data.split import Iid
-from p2pftl.results.summary import compute_confidence_interval
+from p2pftl.results.evaluation.intervals import compute_confidence_interval
 
 SCENARIO = Path(__file__).parents[1] / "scenarios" / "attack.yaml"
 SEEDS = range(1, 6)

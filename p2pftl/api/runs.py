@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -16,11 +15,14 @@ from p2pftl.api.tables import make_table
 from p2pftl.errors import CheckpointError, UsageError
 from p2pftl.inference import trained_model
 from p2pftl.report.figures import Figure, list_figures
-from p2pftl.report.html import escape_text, make_html_table
-from p2pftl.report.narrative import describe_cloud_result, describe_outcome
+from p2pftl.report.narrative import describe_cloud_result
+from p2pftl.report.page import render_page
+from p2pftl.report.pages.verdict import judge_run
 from p2pftl.results import record
 from p2pftl.results.formatting import format_count
-from p2pftl.results.summary import SUMMARY_FILE, read_metrics
+from p2pftl.results.run_record import load_run
+from p2pftl.results.summary import SUMMARY_FILE
+from p2pftl.results.table import Table
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -132,18 +134,13 @@ class Run:
 
     def _repr_html_(self) -> str:
         """Return the outcome in words and the twins' test scores, for a notebook."""
-        document, metrics = dict(self.summary), list(read_metrics(dict(self.summary)))[:4]
-        scores = {name: twin["test"] for name, twin in document["twins"].items()}
+        run = load_run(self.path)
+        scores = {name: twin["test"] for name, twin in run.summary["twins"].items()}
+        metrics = list(run.metrics)[:4]
         rows = [
-            [escape_text(name), *(_format_score(test.get(metric.key)) for metric in metrics)]
-            for name, test in (*scores.items(), ("mean", document["mean"]))
+            [name, *(test.get(metric.key) for metric in metrics)]
+            for name, test in (*scores.items(), ("mean", run.summary["mean"]))
         ]
-        table = make_html_table(["twin", *(metric.title for metric in metrics)], rows)
-        kind = ", synthetic data" * document["synthetic"]
-        title = html.escape(f"{document['name']} ({document['status']}{kind})")
-        text = f"{describe_outcome(document)} {describe_cloud_result(document, ())}".rstrip()
-        return f"<p><b>{title}</b> {escape_text(text)}</p>{table}"
-
-
-def _format_score(value: float | None) -> str:
-    return "" if value is None else f"{value:.3f}"
+        table = Table(["twin", *(f">{metric.title}" for metric in metrics)], rows)
+        sentences = *judge_run(run).sentences, describe_cloud_result(run.summary, ())
+        return render_page("run/notebook.html", "", run=run, sentences=sentences, scores=table)

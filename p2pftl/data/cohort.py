@@ -42,6 +42,7 @@ class Sample:
         split: "train", "val" or "test" if the data source fixes it, else ""
         targets: values of the columns that `Catalogue.classes` names instead of classes, None for
             an unknown one; empty if the image has a class
+        acquisition: vendor and kernel from the header, whatever a table calls `scanner`; else ""
     """
 
     file: str
@@ -51,6 +52,7 @@ class Sample:
     scanner: str = ""
     split: str = ""
     targets: tuple[float | None, ...] = ()
+    acquisition: str = field(default="", kw_only=True, compare=False)
 
     @property
     def location(self) -> ImageLocation:

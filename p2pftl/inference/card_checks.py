@@ -38,6 +38,12 @@ class _Input(_Strict):
     dataset_range: Annotated[list[Annotated[list[float], Len(2, 2)]], Len(1, 3)] | None = None
 
 
+class _Threshold(_Strict):
+    value: Annotated[float, Interval(ge=0, le=1)]
+    positive: Literal[0, 1]
+    rule: str
+
+
 class _Card(_Strict):
     twin: str
     seed: Annotated[int, Interval(ge=0)]
@@ -49,6 +55,7 @@ class _Card(_Strict):
     input: _Input
     outputs: dict[str, float]
     caveats: list[str]
+    threshold: _Threshold | None = None
     answers: list[list[float]] | None = None
 
 
@@ -81,6 +88,8 @@ def check_card_for_task(card: Mapping[str, Any], task: TaskPolicy, where: str) -
         raise _make_error("input.nested", where)
     if not card["classes"] and task.list_output_classes(("any",), trains=False):
         raise _make_error("classes", where)
+    if card.get("threshold") and len(card["classes"]) != 2:
+        raise _make_error("threshold", where)
     if task.describe_outputs((0.0, 1.0)).keys() - card["outputs"].keys():
         raise _make_error("outputs", where)
 

@@ -17,7 +17,9 @@ from p2pftl.events import RunFinished, RunPlanned
 from p2pftl.live.node.host import HostDied, HostHandle, ThreadHost
 from p2pftl.live.node.journal import Journal
 from p2pftl.report.terminal.console_log import RunDisplay
+from p2pftl.results.evaluation.summary import RunAnswers
 from p2pftl.results.summary import RunSummary
+from p2pftl.runner.evaluation import describe_test_set, is_evaluated
 from p2pftl.runner.event_sinks import EventSink
 from p2pftl.runner.model_card import complete_cards, describe_models
 from p2pftl.runner.run_folder import MODELS_FOLDER
@@ -93,15 +95,19 @@ class LiveResults:
         self, folder: Path, plan: Plan | None, planned: RunPlanned, sinks: Sequence[EventSink]
     ) -> None:
         self.folder, self.summary = folder, RunSummary()
+        self._answers = RunAnswers(describe_test_set(plan)) if plan and plan.shards else None
         self._flaws = RunFlaws(plan, self.summary.last_state) if plan else None
         own_sinks = [self.summary, *(self._flaws.sinks if self._flaws else ())]
         self.journal = Journal(folder, planned, [*own_sinks, *sinks])
 
     async def save_models(self, name: str, host: HostHandle, plan: Plan) -> None:
-        """Let the host of a twin that is done write its models."""
+        """Let the host of a twin that is done write its models, and answer its test images."""
+        state = self.summary.last_state
+        if self._answers and plan.has_common_classifier and is_evaluated(name, state):
+            self._answers.twins[name] = await host.call("answer_tests", plan.scenario.files, plan)
         if plan.scenario.models == "none":
             return
-        card = complete_cards(describe_models(plan), self.summary.last_state)[name]
+        card = complete_cards(describe_models(plan), state)[name]
         folder, digest = self.folder.absolute() / MODELS_FOLDER, self.journal.digest
         await host.call("save_models", plan.scenario.files, plan, folder, card, digest)
 
@@ -125,6 +131,7 @@ class LiveResults:
             reasons=summarize_reasons(reasons, error),
             notes=list(self.journal.failed_sinks),
             error=error,
+            answers=self._answers if is_complete else None,
         )
 
     def close(self, outcome: PassOutcome) -> None:

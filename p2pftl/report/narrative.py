@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pftl.metrics import Metric
+from p2pftl.results.exchange_gains import ExchangeGains, ExchangeStats, sum_exchange_stats
 from p2pftl.results.formatting import (
     format_bytes,
     format_count,
+    format_difference,
     format_metric,
     format_percent,
     format_seconds,
@@ -16,59 +18,43 @@ from p2pftl.results.formatting import (
     format_times,
 )
 from p2pftl.results.history import IncidentSpan, RunHistory
-from p2pftl.results.run_state import CLOUD
+from p2pftl.results.run_state import CLOUD, RunState
 from p2pftl.results.sites import name_total
 from p2pftl.results.summary import SummaryDict, read_metrics
 from p2pftl.tasks.interfaces import join_names
 
-NUMBER_WORDS = (
-    "no",
-    "one",
-    "two",
-    "three",
-    "four",
-    "five",
-    "six",
-    "seven",
-    "eight",
-    "nine",
-    "ten",
-    "eleven",
-    "twelve",
-)
-
 
 def describe_setup(history: RunHistory) -> str:
     """Describe the twins, the model, the data and the exchange."""
-    plan = history.last_state.plan
-    if plan is None:
+    state = history.last_state
+    if state.plan is None:
         return "The plan of this run was not recorded."
-    facts = plan.facts
-    data, model = facts.get("data", {}), facts.get("model", {})
-    kind = ("synthetic " if plan.synthetic else "") + _DATA_PHRASES.get(
-        data.get("use", ""), "images"
+    facts, count, model = state.facts, len(history.list_working_twins()), state.facts.model
+    kind = "synthetic " * state.plan.synthetic + _DATA_PHRASES.get(
+        facts.data.get("use", ""), "images"
     )
-    count = len(history.list_working_twins())
-    who = "twin of a CT scanner" if count == 1 else "twins of CT scanners"
-    first = f"{spell_number(count).capitalize()} {who} trained {_describe_model(model)} on {kind}"
-    goal = plan.goal and f" {plan.goal}"
-    if count == 1 and not facts.get("cloud"):
-        return f"{first}{goal}, on its own for {format_count(history.last_state.rounds, 'round')}."
-    return f"{first}{goal}, each on its own studies only. {_describe_exchange(history, facts)}"
+    size = f"{model['parameters']:,} parameters" if "parameters" in model else ""
+    details = ", ".join(filter(None, (model.get("backbone"), size)))
+    network = f"a network ({details})" if details else "a network"
+    verb = "fitted the last layer of" if state.records.last else "trained"
+    first = (
+        f"{format_count(count, 'twin')} of CT scanners {verb} {network} on {kind} {state.plan.goal}"
+    ).rstrip()
+    if count == 1 and not facts.cloud:
+        return f"{first}, on its own for {format_count(state.rounds, 'round')}."
+    return f"{first}, each on its own studies only. {_describe_exchange(state)}"
 
 
-def describe_attacks(facts: Mapping[str, Any], suspects: Set[str]) -> str:
-    """Describe the scripted attacks, and which attackers were noticed; "" if there are none."""
-    if "attacks" not in facts:
-        return ""
-    script, attackers = "; ".join(facts["attack_script"]), facts["attacks"].keys()
+def describe_attacks(state: RunState) -> str:
+    """Describe the scripted attacks, and which attackers were noticed."""
+    attackers, suspects = set(state.attackers), state.suspicion.suspects | state.records.suspects
     noticed, unnoticed = (
-        join_names(sorted(attackers & suspects)),
-        join_names(sorted(attackers - suspects)),
+        join_names(sorted(s)) for s in (attackers & suspects, attackers - suspects)
     )
     outcome = f"Nobody suspected {unnoticed}"
     if noticed:
         outcome = f"The others suspected {noticed}" + (f", not {unnoticed}" if unnoticed else "")
+    script = "; ".join(state.facts.attack_script)
     return f"As scripted, {script}. {outcome}. Means and curves are those of the honest twins."
 
 
@@ -96,32 +82,15 @@ def describe_source_task(facts: Mapping[str, Any]) -> str:
     return f"{first}: {setting}{end}."
 
 
-def describe_outcome(document: SummaryDict) -> str:
-    """Describe the test scores, and those of the local-only baseline."""
-    lead = read_metrics(document).leading
-    value = document["mean"].get(lead.key)
-    if "sites" in document:
-        return " ".join(map(format_sentence, describe_site_scores(document)))
-    if value is None:
-        return "No twin was scored on the test set."
-    twins = "honest twins" if document.get("attackers") else "twins"
-    words = (
-        f"At the end the mean test {lead.title} of the {twins} is"
-        f" {format_metric_value(lead, value)}{_describe_other_tests(document)}"
-    )
-    worst = document.get("worst")
-    if worst and len(document["twins"]) > 1:
-        weakest = format_metric_value(lead, document["twins"][worst]["test"][lead.key])
-        words += f", that of the weakest, {worst}, {weakest}"
-    local_baseline = document.get("local_baseline")
-    if not local_baseline or local_baseline["mean"].get(lead.key) is None:
-        return f"{words}.{_join_remarks(document)}"
-    margin, limits = local_baseline["margin"][lead.key], local_baseline["interval"][lead.key]
-    return words + (
-        ". The local-only baseline reaches"
-        f" {format_metric_value(lead, local_baseline['mean'][lead.key])}."
-        f" {describe_margin(lead, margin, limits)}"
-    )
+def describe_rates(classifier: SummaryDict) -> str:
+    """Give sensitivity, specificity and AUROC of the entry `evaluation.classifier` in one line."""
+    rates = []
+    for title in ("sensitivity", "specificity", "AUROC"):
+        value, low, high = classifier["by_image"][title.lower()] or (None, None, None)
+        limits = f" ({low:.2f} to {high:.2f})" if low is not None else ""
+        rates.append(f"{title} {format_metric(value, 2)}{limits}")
+    positive = classifier["positive_class"]
+    return f"{'mean over classes' if positive is None else f'for {positive}'}: {', '.join(rates)}"
 
 
 def describe_site_scores(document: SummaryDict) -> list[str]:
@@ -179,69 +148,6 @@ def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) 
         )
         words.append(f"{model} reaches {format_metric_value(lead, score)}.")
     return " ".join(words)
-
-
-def _describe_other_tests(document: SummaryDict) -> str:
-    """Return the results of the tests that do not lead: " (accuracy at own site 71 %)"."""
-    parts = [
-        f"{metric.title} {format_metric_value(metric, value)}"
-        for metric in read_metrics(document).leading_on_all_tests[1:]
-        if (value := document["mean"].get(metric.key)) is not None
-    ]
-    return f" ({', '.join(parts)})" if parts else ""
-
-
-def _join_remarks(document: SummaryDict) -> str:
-    """Return the sentences that the task adds to the test scores of twins."""
-    tests = (twin["test"] for twin in document["twins"].values())
-    return "".join(f" {test['remark']}" for test in tests if "remark" in test)
-
-
-def describe_margin(metric: Metric, margin: float, confidence_interval: Any) -> str:
-    """Describe what exchange gained or cost.
-
-    Args:
-        margin: mean difference, with exchange - without
-        confidence_interval: its (lower, upper) limits, None if unknown
-    """
-    factor, digits, unit = (100, 1, " percentage points") if metric.is_share else (1, 3, "")
-    span = (
-        f" (95 % interval {factor * confidence_interval[0]:+.{digits}f} to"
-        f" {factor * confidence_interval[1]:+.{digits}f})"
-        if confidence_interval
-        else ""
-    )
-    if confidence_interval and confidence_interval[0] <= 0 <= confidence_interval[1]:
-        return (
-            f"The difference of {factor * margin:+.{digits}f}{unit}{span} is not clearly"
-            " different from none."
-        )
-    verb = "brought" if metric.improvement(0.0, margin) > 0 else "cost"
-    return f"Exchange {verb} {factor * abs(margin):.{digits}f}{unit}{span}."
-
-
-def describe_caveats(document: SummaryDict) -> str:
-    """Describe the limits of the results, "" if there are none to mention."""
-    words = []
-    pairs = (document.get("local_baseline") or {}).get("pairs", 0)
-    if pairs > 1:
-        words.append(
-            f"The interval is over {format_count(pairs, 'twin')} of one seed; other seeds may"
-            " differ more."
-        )
-    if document.get("synthetic"):
-        words.append(
-            "The images are synthetic: these figures say how the method behaves, nothing about"
-            " patients."
-        )
-    return " ".join(words)
-
-
-def describe_incidents(
-    history: RunHistory, spans: list[IncidentSpan]
-) -> list[tuple[IncidentSpan, str]]:
-    """Describe every incident and its consequences."""
-    return [(span, describe_incident(history, span)) for span in spans]
 
 
 def describe_incident(history: RunHistory, span: IncidentSpan) -> str:
@@ -326,12 +232,58 @@ def describe_scanners(history: RunHistory) -> str:
     return text
 
 
-def describe_rejected_trainings(history: RunHistory) -> str:
-    """Describe how often local training gave no usable parameters, "" if none."""
-    if not history.rejected_trainings:
-        return ""
-    times = format_times(history.rejected_trainings)
-    return f"Local training gave no usable parameters {times}; the twin kept those it had."
+def describe_exchange_gains(exchange_gains: ExchangeGains) -> list[str]:
+    """Describe the gains in a few sentences: all updates, whole merges, and the worst edge."""
+    total = sum_exchange_stats(exchange_gains.edges.values())
+    if not total.offered:
+        return ["There was a gate, and nothing was offered to it."]
+    refused = (
+        f"{_format_share(total.refused, total.offered)} refused"
+        if total.refused
+        else "none refused"
+    )
+    updates = f"{format_count(total.offered, 'update')} offered, {refused}."
+    if total.measured:
+        updates += (
+            f" {_format_share(total.negative, total.measured)} would alone have made the receiver"
+            f" worse; the mean gain is {format_difference(total.mean_gain, 4)}."
+        )
+    else:
+        updates += " No twin had validation data to measure them on."
+    sentences = [updates]
+    if gains := exchange_gains.merge_gains:
+        worse = _format_share(sum(gain < 0 for gain in gains), len(gains))
+        mean = format_difference(sum(gains) / len(gains), 4)
+        sentences.append(
+            f"{worse} merges as a whole made their twin worse; the mean gain is {mean}."
+        )
+    measured = [
+        (stats.mean_gain, edge)
+        for edge, stats in exchange_gains.edges.items()
+        if stats.mean_gain is not None
+    ]
+    if measured:
+        gain, edge = min(measured)
+        sentences.append(
+            _describe_worst_edge(edge, exchange_gains.edges[edge])
+            if gain < 0
+            else "On average no edge lost anything."
+        )
+    return sentences
+
+
+def _describe_worst_edge(edge: tuple[str, str], stats: ExchangeStats) -> str:
+    receiver, sender = edge
+    return (
+        f"{receiver} lost most by {'the cloud' if sender == CLOUD else sender}:"
+        f" {format_difference(stats.mean_gain, 4)} on average over"
+        f" {format_count(stats.measured, 'exchange')} ({stats.negative} negative,"
+        f" {stats.refused} refused)."
+    )
+
+
+def _format_share(count: int, total: int) -> str:
+    return f"{count:,} of {total:,} ({100 * count / total:.1f} %)"
 
 
 def format_incident_time(span: IncidentSpan) -> str:
@@ -365,47 +317,33 @@ def describe_run_status(document: SummaryDict) -> str:
     return ""
 
 
-def spell_number(count: int) -> str:
-    """Return numbers up to twelve as words."""
-    return NUMBER_WORDS[count] if count < len(NUMBER_WORDS) else f"{count:,}"
-
-
 def format_metric_value(metric: Metric, value: float) -> str:
     """Format a value of `metric` for a sentence."""
     return format_percent(value) if metric.is_share else format_metric(value)
 
 
-def _describe_model(model: Mapping[str, Any]) -> str:
-    name, parameters = model.get("backbone"), model.get("parameters")
-    facts = [name, f"{parameters:,} parameters" if isinstance(parameters, int) else ""]
-    return f"a network ({', '.join(filter(None, facts))})" if any(facts) else "a network"
-
-
-def _describe_exchange(history: RunHistory, facts: Mapping[str, Any]) -> str:
-    rounds = format_count(history.last_state.rounds, "round")
-    if facts.get("exchange") is False:
+def _describe_exchange(state: RunState) -> str:
+    facts, rounds = state.facts, format_count(state.rounds, "round")
+    if not facts.exchange:
         return f"Nothing was exchanged: every twin trained only locally for {rounds}."
-    policies = facts.get("policies", {})
-    topology = str(facts.get("topology", {}).get("kind") or "given").replace("_", " ")
-    partners = _PARTNER_PHRASES.get(
-        _get_policy_name(policies.get("partners")), "partners among the neighbours"
+    topology = str(facts.topology.get("kind") or "given").replace("_", " ")
+    partners = _PARTNER_PHRASES.get(facts.policies.get("partners"), "partners among the neighbours")
+    how = _EXCHANGE_PHRASES.get(
+        facts.policies.get("exchange"), f"training and merging with {partners}"
     )
-    article = "an" if topology[:1] in "aeiou" else "a"
-    cloud = facts.get("cloud")
-    server = "" if cloud else ", without a server,"
+    article, server = (
+        "an" if topology[:1] in "aeiou" else "a",
+        ", without a server," * (not facts.cloud),
+    )
     words = (
-        f"They learnt from each other{server} over {article} {topology} topology: {rounds} of"
-        f" training and merging with {partners}"
+        f"They learnt from each other{server} over {article} {topology} topology: {rounds} of {how}"
     )
-    if not cloud:
+    if not facts.cloud:
         return words + "."
-    every = cloud.get("every")
-    return (
-        words
-        + f", and a cloud ({_get_policy_name(cloud)}) that averages all of them "
-        + (f"every {every} rounds." if every and every > 1 else "every round.")
-        + _describe_cloud_groups(history.last_state.cloud_groups)
-    )
+    every = facts.cloud.get("every") or 1
+    period = f"{every} rounds" if every > 1 else "round"
+    words += f", and a cloud ({facts.cloud.get('use')}) that averages all of them every {period}."
+    return words + _describe_cloud_groups(state.cloud_groups)
 
 
 def _describe_cloud_groups(groups: Sequence[Sequence[str]]) -> str:
@@ -419,14 +357,8 @@ def _describe_cloud_groups(groups: Sequence[Sequence[str]]) -> str:
     )
 
 
-def _get_policy_name(policy: Any) -> str:
-    return str(policy.get("use", "")) if isinstance(policy, Mapping) else str(policy or "")
-
-
 def _describe_cloud_outage(history: RunHistory, start: float, until: float) -> str:
-    plan = history.last_state.plan
-    cloud = (plan.facts.get("cloud") if plan else None) or {}
-    wait = float(cloud.get("wait") or 0.0)
+    wait = float((history.last_state.facts.cloud or {}).get("wait") or 0.0)
     missed = [name for t, name in history.cloud_misses if start <= t <= until + wait]
     next_merge = next((t for t in history.round_ends.get(CLOUD, []) if t >= until), None)
     if missed:
@@ -443,9 +375,8 @@ def _describe_cloud_outage(history: RunHistory, start: float, until: float) -> s
 
 def _describe_twin_outage(history: RunHistory, span: IncidentSpan, until: float) -> str:
     """Describe how often the neighbours merged without the twins that were switched off."""
-    facts = history.last_state.plan.facts.get("twins", {}) if history.last_state.plan else {}
-    absent = set(span.twins)
-    neighbours = {peer for name in absent for peer in facts.get(name, {}).get("neighbours", ())}
+    facts, absent = history.last_state.facts, set(span.twins)
+    neighbours = {peer for name in absent for peer in facts.get_twin(name).neighbours}
     receivers = (neighbours or set(history.last_state.rows)) - absent
     count = sum(
         1
@@ -499,11 +430,13 @@ _DATA_PHRASES = {
     "synthetic_ct": "CT of the thorax",
     "synthetic_boxes": "CT of the thorax",
     "dicom": "CT series in DICOM",
-    "images": "images",
-    "npz": "images",
     "medmnist": "images of MedMNIST",
 }
-_PARTNER_PHRASES = {
+_EXCHANGE_PHRASES: dict[object, str] = {
+    "records": "passing on each twin's class statistics",
+    "tree": "training, and averaging all models along a spanning tree",
+}
+_PARTNER_PHRASES: dict[object, str] = {
     "all": "all neighbours",
     "random": "neighbours drawn anew each round",
     "none": "nobody",

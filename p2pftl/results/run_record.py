@@ -15,6 +15,7 @@ from p2pftl.results.run_state import RunState
 from p2pftl.results.summary import SUMMARY_FILE, RunSummary, SummaryDict, read_metrics
 
 LOCAL_BASELINE_FOLDER = "local_baseline"
+MAX_LISTED_TWINS = 100
 REQUIRED_SUMMARY_KEYS = frozenset({
     "name", "seed", "digest", "executor", "rounds", "virtual_seconds", "wall_seconds",
     "bytes_sent", "messages", "degraded", "status", "twins", "mean", "metrics",
@@ -56,6 +57,28 @@ class RunRecord:
     def incident_spans(self) -> list[IncidentSpan]:
         """The incidents, numbered in order of their start."""
         return self.history.number_incidents()
+
+    @property
+    def classifier(self) -> SummaryDict:
+        """The entry `evaluation.classifier` of the summary; empty if it has none."""
+        entry: SummaryDict = self.summary.get("evaluation", {}).get("classifier", {})
+        return entry
+
+    @cached_property
+    def listed_twins(self) -> list[str]:
+        """All twins of the summary, or the weakest and the strongest if there are too many."""
+        twins, lead, half = self.summary["twins"], self.metrics.leading, MAX_LISTED_TWINS // 2
+        scores = {name: twin["test"].get(lead.key) or 0.0 for name, twin in twins.items()}
+        order = sorted(twins, key=lambda name: (lead.improvement(0.0, scores[name]), name))
+        chosen = {*order[:half], *order[-half:]}
+        return [name for name in twins if name in chosen]
+
+    def get_final_scores(self, twin: str) -> tuple[float | None, float | None]:
+        """Return a twin's leading test metric in the local-only baseline, and in the run."""
+        key = self.metrics.leading.key
+        row = self.local_baseline and self.local_baseline.last_state.rows.get(twin)
+        local = row.metrics.get("test", {}).get(key) if row else None
+        return local, self.summary["twins"][twin]["test"].get(key)
 
     @property
     def classes(self) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import Any
 
 from p2pftl.atomic_write import write_atomically
@@ -23,7 +23,6 @@ from p2pftl.results.scanners.fleet import ScannerState
 from p2pftl.results.sites import summarize_sites
 
 SUMMARY_FILE = "summary.json"
-CONFIDENCE_LEVEL = 0.95
 SummaryDict = dict[str, Any]
 
 
@@ -167,9 +166,10 @@ def compare_with_local_baseline(
 
     Returns:
         A dict with these keys. mean: of the baseline; margin: mean of (with - without) over the
-        twins that have both values; interval: 95 % confidence interval of the margin by Student's
-        t, None below two pairs; level: 0.95; pairs: number of twins compared by the leading metric.
+        twins that have both values; pairs: number of twins compared by the leading metric; better:
+        those of them that gained. Twins share the test set, so their scatter gives no interval.
     """
+    lead = metrics.leading
     differences = {
         key: [
             with_exchange - without
@@ -182,28 +182,9 @@ def compare_with_local_baseline(
     return {
         "mean": average_metrics([twin["test"] for twin in local_baseline.values()], metrics),
         "margin": {key: fmean(values) if values else None for key, values in differences.items()},
-        "interval": {
-            key: compute_confidence_interval(values) for key, values in differences.items()
-        },
-        "level": CONFIDENCE_LEVEL,
-        "pairs": len(differences.get(metrics.leading.key, ())),
+        "better": sum(lead.improvement(0.0, one) > 0 for one in differences.get(lead.key, ())),
+        "pairs": len(differences.get(lead.key, ())),
     }
-
-
-def compute_confidence_interval(differences: Sequence[float]) -> tuple[float, float] | None:
-    """Return the two-sided 95 % confidence interval of the mean by Student's t.
-
-    None for fewer than two differences.
-    """
-    from scipy.special import stdtrit
-
-    count = len(differences)
-    if count < 2:
-        return None
-    quantile = float(stdtrit(count - 1, 0.5 + CONFIDENCE_LEVEL / 2))
-    half_width = quantile * stdev(differences) / math.sqrt(count)
-    mean = fmean(differences)
-    return mean - half_width, mean + half_width
 
 
 def average_metrics(

@@ -26,9 +26,11 @@ from p2pftl.learning.networks.model_file import (
 )
 from p2pftl.params import Ranges, Vector, gather_ranges
 from p2pftl.results.formatting import format_bytes
+from p2pftl.runner.evaluation import describe_threshold
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
 from p2pftl.simulation.interfaces import ModelSource
+from p2pftl.simulation.worker import ModelQuery
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.tasks.model_info import read_constants
 from p2pftl.tasks.probes import record_answers
@@ -82,7 +84,8 @@ def save_final_models(
     """
     saved_names = _select_saved_names(plan)
     is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
-    query = partial(_describe_model, plan.scenario.task, plan.data_shape)
+    threshold = partial(describe_threshold, plan.threshold_rule, plan.last_round)
+    query = ModelQuery(partial(_describe_model, plan.scenario.task, plan.data_shape, threshold))
     distance = _ConsensusDistance(_find_compared_ranges(plan))
     attackers = list_attackers(plan.scenario.attacks)
     for twin in living:
@@ -107,10 +110,15 @@ def save_final_models(
 
 
 def _describe_model(
-    policy: TaskPolicy, shape: DataShape, task: Task, vector: Vector, data: CurrentData
+    policy: TaskPolicy,
+    shape: DataShape,
+    threshold: Callable[..., dict[str, Any]],
+    task: Task,
+    vector: Vector,
+    data: CurrentData,
 ) -> dict[str, Any]:
     """Return the entries of a card that only the process of the twin can compute."""
-    return {"answers": record_answers(policy, shape, task, vector)}
+    return {"answers": record_answers(policy, shape, task, vector), **threshold(task, vector, data)}
 
 
 def _find_compared_ranges(plan: Plan) -> Ranges:

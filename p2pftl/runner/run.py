@@ -25,10 +25,11 @@ from p2pftl.data.cache.progress import watch_progress
 from p2pftl.errors import P2pftlError, UsageError
 from p2pftl.events import Event, RoundDone, RunPlanned, SinkPolicy
 from p2pftl.protocol.security.key_files import open_key_folder
-from p2pftl.report.narrative import describe_site_scores
+from p2pftl.report.narrative import describe_rates, describe_site_scores
 from p2pftl.report.terminal.console_log import RunDisplay
 from p2pftl.report.terminal.live import choose_display, replay_events
 from p2pftl.results import summary
+from p2pftl.results.evaluation.summary import summarize_evaluation
 from p2pftl.results.privacy import describe_spent_privacy, list_noise_warnings
 from p2pftl.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.runner.checkpoints import (
@@ -465,6 +466,12 @@ def write_results(
         local_baseline=local_baseline.summary if local_baseline else None,
         reasons=outcome.reasons,
     )
+    if outcome.answers:
+        local = None
+        if local_baseline and local_baseline.answers:
+            local = local_baseline.answers, local_baseline.summary.last_state
+        state = outcome.summary.last_state
+        document["evaluation"] = summarize_evaluation(outcome.answers, state, local)
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
     return document, run_report.write_run_report(folder)
 
@@ -484,6 +491,8 @@ def _format_closing_lines(
                 f" ({margin:+.3f} against the local-only baseline)" if margin is not None else ""
             )
             yield f"mean {kind} {metric.title}{whose} {value:.3f}{against}"
+    if classifier := document.get("evaluation", {}).get("classifier"):
+        yield describe_rates(classifier)
     if (prior := document.get("own_prior")) and prior["with"]["rare_images"]:
         yield "own site without / with its prior: " + ", ".join(
             f"{title} {prior['without'][key]:.3f} / {prior['with'][key]:.3f}"

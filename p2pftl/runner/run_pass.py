@@ -13,6 +13,7 @@ from p2pftl.attacks.interfaces import list_attackers
 from p2pftl.errors import P2pftlError
 from p2pftl.events import RunFinished, RunPlanned
 from p2pftl.results import record, summary
+from p2pftl.results.evaluation.summary import RunAnswers
 from p2pftl.results.run_state import RunState
 from p2pftl.runner.checkpoints import (
     ResumePoint,
@@ -22,6 +23,7 @@ from p2pftl.runner.checkpoints import (
 )
 from p2pftl.runner.doubt_check import DoubtCheck
 from p2pftl.runner.early_stopping import EarlyStopping
+from p2pftl.runner.evaluation import collect_answers
 from p2pftl.runner.event_sinks import DivergedRounds, EventDispatcher, EventSink
 from p2pftl.runner.exchange_check import ExchangeCheck
 from p2pftl.runner.final_models import FrozenPart, save_final_models, store_frozen_layers
@@ -49,6 +51,7 @@ class PassOutcome:
         notes: problems that do not change the status
         error: what stopped it
         earlier_seconds: wall seconds before the run was resumed
+        answers: of the final models for the test images; None if the pass did not come to its end
     """
 
     summary: summary.RunSummary
@@ -59,6 +62,7 @@ class PassOutcome:
     notes: list[str] = field(default_factory=list)
     error: Exception | None = None
     earlier_seconds: float = 0.0
+    answers: RunAnswers | None = None
 
     @property
     def ran_to_end(self) -> bool:
@@ -137,6 +141,8 @@ class RunPass:
                 conductor = flaws.conductor = self._start_participants(point, saver)
                 self.has_started = True
                 outcome.consensus = self._conduct(conductor, dispatch, saver, early_stopping, flaws)
+                living, state = self._list_living(conductor), run_summary.last_state
+                outcome.answers = collect_answers(self.plan, living, self.executor, state)
                 outcome.status = flaws.make_last_event().status
             except KeyboardInterrupt:
                 pass
@@ -237,15 +243,16 @@ class RunPass:
                 if self.interrupts.stop_requested:
                     raise KeyboardInterrupt
 
+    def _list_living(self, conductor: Conductor) -> list[str]:
+        return [name for name in self.plan.topology.names if not conductor.participants[name].lost]
+
     def _save_models(
         self,
         conductor: Conductor,
         cards: dict[str, dict[str, Any]],
         run_digest: str | None,
     ) -> float | None:
-        twins = self.plan.topology.names
-        living = [name for name in twins if not conductor.participants[name].lost]
-        folder = self.folder / MODELS_FOLDER
+        living, folder = self._list_living(conductor), self.folder / MODELS_FOLDER
         assert self.frozen is not None
         return save_final_models(
             self.plan, living, self.executor, folder, cards, self.frozen, run_digest

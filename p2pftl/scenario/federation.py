@@ -14,7 +14,7 @@ from p2pftl.data.findings import Finding
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.split import ScannerSplit
-from p2pftl.errors import DataError
+from p2pftl.errors import DataError, ScenarioError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
@@ -27,6 +27,7 @@ from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_p
 from p2pftl.scenario.schema import Scenario
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.tasks.interfaces import DataShape
+from p2pftl.tasks.thresholds import DEFAULT_THRESHOLD, ThresholdRule, find_positive_class
 from p2pftl.world.device_incidents import convert_to_seconds
 from p2pftl.world.incidents import draw_absences
 from p2pftl.world.topology import CLOUD, Topology, build_static_topology
@@ -54,6 +55,15 @@ class Federation:
     acquired_by: Mapping[str, Scanner]
     left_out_shards: Mapping[str, Shard] = field(default_factory=dict)
     source_facts: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        """Raise E118 or E128 if the positive class or a threshold does not fit the data."""
+        for key in () if self.positive_class else ("positive_class", "threshold", "sensitivity"):
+            if getattr(self.scenario.evaluate, key) is not None:
+                problem = "this is for a classifier with two classes, the same at all twins"
+                raise ScenarioError(
+                    codes.CONFLICTING_SETTINGS, problem, where=f"evaluate.{key}", fix="leave it out"
+                )
 
     @property
     def topology(self) -> Topology:
@@ -227,16 +237,40 @@ class Federation:
         For real patients only if the scenario asks for it, and only if all twins have the same test
         images and classes.
         """
-        scenario, catalogue = self.scenario, self.catalogue
-        wanted = scenario.save_predictions
-        if wanted is None:
-            wanted = catalogue.synthetic
+        wanted = self.scenario.save_predictions
         return (
-            wanted
-            and not catalogue.classes_by_twin
-            and "save_predictions=true" not in scenario.task.unsupported
-            and not scenario.data.permuted_labels
+            self.catalogue.synthetic if wanted is None else wanted
+        ) and self.has_common_classifier
+
+    @property
+    def last_round(self) -> int:
+        return self.scenario.rounds - 1
+
+    @property
+    def has_common_classifier(self) -> bool:
+        """Whether all twins classify images into the same classes."""
+        return (
+            not self.catalogue.classes_by_twin
+            and "save_predictions=true" not in self.scenario.task.unsupported
+            and not self.scenario.data.permuted_labels
         )
+
+    @property
+    def positive_class(self) -> tuple[int, bool] | None:
+        """Of a binary classifier, the result of `find_positive_class`; else None."""
+        if not self.has_common_classifier or len(self.catalogue.classes) != 2:
+            return None
+        return find_positive_class(self.catalogue.classes, self.scenario.evaluate.positive_class)
+
+    @property
+    def threshold_rule(self) -> ThresholdRule | None:
+        """How the twins of a binary classifier choose their thresholds; else None."""
+        section = self.scenario.evaluate
+        if self.positive_class is None:
+            return None
+        # no noise covers the validation patients
+        threshold = section.threshold or (DEFAULT_THRESHOLD if self.scenario.privacy else None)
+        return ThresholdRule(self.positive_class[0], threshold, section.sensitivity)
 
 
 def build_federation(scenario: Scenario) -> Federation:

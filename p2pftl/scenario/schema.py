@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol
 
@@ -36,6 +36,7 @@ from p2pftl.protocol.interfaces import (
 from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.protocol.security.section import SecuritySection
 from p2pftl.registry import get_policy_name
+from p2pftl.requirements import Conflict
 from p2pftl.scanner.simulator.section import DeviceSection
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.scenario.methods import METHODS, POLICY_KEYS
@@ -150,7 +151,7 @@ class CloudSection:
 
 @dataclass(frozen=True)
 class EvaluateSection:
-    """Evaluation frequency and primary test set.
+    """Evaluation frequency, primary test set, and the operating point of a binary classifier.
 
     Attributes:
         every: number of rounds from one evaluation to the next
@@ -158,11 +159,29 @@ class EvaluateSection:
             sites, each site's "own", or those of a site that is "left_out" of training
         recovery_threshold: worst value of the leading test metric at which answers are trustworthy;
             the run then tells how many days after a change of its protocol a twin reached it
+        positive_class: of two classes the one to be found; null for the one beside a class like
+            "normal", else the second
+        threshold: probability above which a model predicts the positive class, or "youden" for the
+            one with the best Youden index on the twin's validation images; null for "youden" where
+            a twin has 20 of each class, else 0.5
+        sensitivity: choose the threshold so that this share of the positive validation images is
+            found
     """
 
     every: Annotated[int, Ge(1)] = 1
     lead: Literal["all", "own", "left_out"] = "all"
     recovery_threshold: float | None = None
+    positive_class: str | None = None
+    threshold: Annotated[float, Gt(0), Lt(1)] | Literal["youden"] | None = None
+    sensitivity: Annotated[float, Gt(0), Le(1)] | None = None
+
+    def find_conflicts(self, scenario: Scenario) -> Iterator[Conflict]:
+        if self.threshold is not None and self.sensitivity is not None:
+            yield Conflict("evaluate.sensitivity", "evaluate.threshold is given too", "keep one")
+        if scenario.privacy and (self.sensitivity or self.threshold == "youden"):
+            key = "evaluate.sensitivity" if self.sensitivity else "evaluate.threshold"
+            problem = "no noise covers the validation patients, which would choose the threshold"
+            yield Conflict(key, problem, "give a number as evaluate.threshold")
 
 
 @dataclass(frozen=True)

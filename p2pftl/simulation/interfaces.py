@@ -65,10 +65,7 @@ class ModelSource(Protocol):
         ...
 
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
-        """Call `query` in the process of a twin that is done, and return its results.
-
-        It gets the twin's task with its last model, and then with its best one if it has one.
-        """
+        """Call `query` in the process of a twin that is done, and return its results."""
         ...
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Generic, Protocol, TypeVar, cast
 
 from p2pftl import codes
 from p2pftl.errors import DataError, P2pftlError
@@ -54,8 +54,20 @@ def split_private_keys(
 
 
 T = TypeVar("T")
-ModelQuery = Callable[[Task, Vector, CurrentData], T]
-"""Computes something with a twin's task, one of its models and its present data, in its process."""
+
+
+@dataclass(frozen=True)
+class ModelQuery(Generic[T]):
+    """Computes something in the process of a twin.
+
+    Attributes:
+        compute: gets the twin's task, one of its models and its present data
+        with_best: whether it is called for the best model too, after the last one
+    """
+
+    compute: Callable[[Task, Vector, CurrentData], T]
+    with_best: bool = True
+
 
 AdvanceOrder = tuple[str, float]
 """Name of a participant, and the virtual time up to which it may advance."""
@@ -270,13 +282,13 @@ class Worker:
 
 def query_twin_models(twin: Twin, query: ModelQuery[T]) -> list[T]:
     """Call `query` with a twin's last model, and with its best one if it has one."""
-    last, best = twin.vector, twin.best_vector
+    last, best = twin.vector, twin.best_vector if query.with_best else None
     data, link = twin.get_data(), twin.device_link
     data = replace(data, cohorts={**data.cohorts, **(link.current_test().cohorts if link else {})})
-    result = query(twin.task, last, data)
+    result = query.compute(twin.task, last, data)
     if best is None:
         return [result]
-    return [result, result if (best == last).all() else query(twin.task, best, data)]
+    return [result, result if (best == last).all() else query.compute(twin.task, best, data)]
 
 
 def convert_error(subject: str, error: Exception) -> P2pftlError:

@@ -9,10 +9,10 @@ from scipy import stats
 
 from p2pftl import events
 from p2pftl.learning.config import CLASSIFICATION_METRICS
+from p2pftl.results.evaluation.intervals import compute_confidence_interval
 from p2pftl.results.summary import (
     RunSummary,
     average_metrics,
-    compute_confidence_interval,
     find_worst_twin,
     serialize_summary,
     write_summary,
@@ -84,21 +84,23 @@ def test_undefined_metrics_are_left_out_of_the_mean_and_null_if_nobody_has_them(
     assert find_worst_twin({"a": {"test": {}}}, CLASSIFICATION_METRICS.leading) is None
 
 
-def test_the_local_baseline_is_compared_pairwise_by_student_t():
+def test_the_local_baseline_is_compared_pairwise():
     content = document(local_baseline=summed(exchange=False))
     other = {
         name: twin["test"]["accuracy"] for name, twin in document(exchange=False)["twins"].items()
     }
     gains = [content["twins"][name]["test"]["accuracy"] - other[name] for name in other]
-    low, high = stats.t.interval(0.95, len(gains) - 1, loc=fmean(gains), scale=stats.sem(gains))
     local_baseline = content["local_baseline"]
     assert local_baseline["margin"]["accuracy"] == pytest.approx(fmean(gains))
-    assert local_baseline["interval"]["accuracy"] == pytest.approx([low, high])
+    assert local_baseline["better"] == sum(gain > 0 for gain in gains)
     assert local_baseline["pairs"] == 8
     assert local_baseline["mean"]["accuracy"] == pytest.approx(fmean(other.values()))
 
 
-def test_one_difference_has_no_interval():
+def test_independent_values_get_the_interval_of_students_t():
+    values = [0.1, 0.4, 0.2]
+    expected = stats.t.interval(0.95, 2, loc=fmean(values), scale=stats.sem(values))
+    assert compute_confidence_interval(values) == pytest.approx(expected)
     assert compute_confidence_interval([0.1]) is None
     assert compute_confidence_interval([0.1, 0.1]) == pytest.approx((0.1, 0.1))
 

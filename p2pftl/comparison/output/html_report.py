@@ -27,7 +27,7 @@ from p2pftl.metrics import Metric
 from p2pftl.report.charts import svg as charts
 from p2pftl.report.glossary import explain_metric, render_terms
 from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.report.pages.run_report import CONTENT_SECURITY_POLICY
+from p2pftl.report.page import CONTENT_SECURITY_POLICY
 from p2pftl.results.formatting import (
     NO_VALUE,
     format_bytes,

@@ -125,6 +125,7 @@ def build_catalogue(
             item.row.scanner or item.scanner,
             item.row.split,
             item.row.targets,
+            acquisition=item.scanner,
         )
         for item in items
     )

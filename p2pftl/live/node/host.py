@@ -31,6 +31,8 @@ from p2pftl.protocol.security.keys import KeyRing
 from p2pftl.protocol.transport.mailbox import Mailbox
 from p2pftl.protocol.transport.messages import Message
 from p2pftl.protocol.twin import Twin
+from p2pftl.results.evaluation.summary import TwinAnswers
+from p2pftl.runner.evaluation import ask_twin
 from p2pftl.runner.final_models import save_final_models, store_frozen_layers
 from p2pftl.runner.run_folder import PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.scenario.plan import Plan
@@ -187,6 +189,10 @@ class Host:
         """Write the twin's last and best model; see `run` and `save_final_models`."""
         frozen = store_frozen_layers(plan, folder)
         save_final_models(plan, [self.name], self, folder, {self.name: card}, frozen, digest)
+
+    def answer_tests(self, files: object, plan: Plan) -> TwinAnswers:
+        """Return the answers of the twin's last model; see `run` and `ask_twin`."""
+        return ask_twin(plan, self.name, self)
 
     def vector(self, name: str) -> Vector:
         assert isinstance(self.peer, Twin)

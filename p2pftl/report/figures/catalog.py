@@ -2,27 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
+
+import numpy as np
 
 from p2pftl.report.charts import run_diagrams
-from p2pftl.report.charts.svg import MAX_TWIN_CURVES
 from p2pftl.report.figures.curves import CurveChart
 from p2pftl.report.figures.devices import list_scanner_charts
+from p2pftl.report.figures.evaluation import list_classifier_charts
 from p2pftl.report.figures.figure import Charts, Figure, collect_figures
 from p2pftl.report.figures.pairs import CONFUSION_LABELS, MatrixChart, NetworkChart
 from p2pftl.report.figures.rows import BarChart, Period, ScoreChart, TimelineChart
 from p2pftl.report.figures.scanner_charts import RecoveryChart
-from p2pftl.report.pages import confusion, sections, traffic
 from p2pftl.report.pages.recovery_section import list_withheld_spans
-from p2pftl.results.history import RunHistory
+from p2pftl.results.history import (
+    Curves,
+    RunHistory,
+    aggregate_by_bytes,
+    aggregate_by_round,
+    aggregate_by_time,
+)
 from p2pftl.results.recovery import list_recoveries
 from p2pftl.results.run_record import RunRecord, load_run
 from p2pftl.results.run_state import CLOUD
+from p2pftl.results.sites import name_total
 from p2pftl.terminal_text import escape_control_characters
 
-MAX_ROWS = MAX_TWIN_CURVES  # with more twins, charts with a row for each are left out
+MAX_SENDERS = 40
+MAX_MARKED_INCIDENTS = 12  # on a curve
+MAX_ROWS = 64  # with more twins, charts with a row for each are left out
 MAX_NUMBERED_INCIDENTS = 40
 INCIDENT_KINDS = {
     **dict.fromkeys(run_diagrams.OVERLAY_INCIDENTS, "other incident"),
@@ -40,89 +51,137 @@ def list_figures(run: Path) -> dict[str, Figure]:
     Raises:
         CheckpointError: E501 or E505 when its events cannot be read
     """
-    report = load_run(run)
-    synthetic = ["synthetic data"] if report.synthetic else []
-    unfinished = [] if report.summary["status"] in ("done", "degraded") else ["unfinished run"]
-    note = ", ".join(synthetic + unfinished + [f"site {report.site}"] * bool(report.site))
+    record = load_run(run)
+    return list_run_figures(record) | _list_scanner_figures(record)
+
+
+def list_run_figures(run: RunRecord) -> dict[str, Figure]:
+    """Return the figures of `list_figures` that are not about scanners."""
+    note = ", ".join(_list_notes(run) + [f"site {run.site}"] * bool(run.site))
+    groups = [
+        _list_curves,
+        _list_final_results,
+        _list_labels,
+        _list_exchange_charts,
+        _list_timeline,
+    ]
+    charts = [list_charts(run) for list_charts in groups]
+    charts += [list_classifier_charts(run.classifier)] if run.classifier else []
+    return collect_figures((group, note) for group in charts)
+
+
+def _list_scanner_figures(run: RunRecord) -> dict[str, Figure]:
     # in a run the scanners are simulated, even if the images are real
-    scanner_note = ", ".join([*synthetic, "simulated scanner", *unfinished])
-    groups = (
-        (_list_curves(report), note),
-        (_list_final_results(report), note),
-        (_list_labels(report), note),
-        (_list_exchange_charts(report), note),
-        (_list_timeline(report), note),
-        (_list_recoveries(report), scanner_note),
-        (list_scanner_charts(report), scanner_note),
-    )
-    return collect_figures(groups)
+    note = ", ".join(_list_notes(run, "simulated scanner"))
+    return collect_figures([(_list_recoveries(run), note), (list_scanner_charts(run), note)])
 
 
-def _list_curves(report: RunRecord) -> Charts:
-    history, local_baseline, lead = (
-        report.history,
-        report.local_baseline or RunHistory(),
-        report.metrics.leading,
-    )
+def _list_notes(run: RunRecord, *more: str) -> list[str]:
+    is_unfinished = run.summary["status"] not in ("done", "degraded")
+    return ["synthetic data"] * run.synthetic + [*more] + ["unfinished run"] * is_unfinished
+
+
+def _list_curves(run: RunRecord) -> Charts:
+    history, local, lead = run.history, run.local_baseline or RunHistory(), run.metrics.leading
     curves = [
-        (key, f"Test {report.metrics[key].title}", scores, local_baseline.test_scores.get(key, {}))
+        (key, f"Test {run.metrics[key].title}", scores, local.test_scores.get(key, {}))
         for key, scores in history.test_scores.items()
     ]
-    validation = history.scores["validation"], local_baseline.scores["validation"]
+    validation = history.scores["validation"], local.scores["validation"]
     curves += [
         (f"validation_{lead.key}", f"Validation {lead.title}", *validation),
-        ("training_loss", "Training loss", history.losses, local_baseline.losses),
+        ("training_loss", "Training loss", history.losses, local.losses),
     ]
-    if gate_metric := history.merge_gains and history.last_state.exchange_gains.metric:
-        title = f"Gain of whole merges in {report.metrics[gate_metric].title}"
+    if gate_metric := history.merge_gains and run.state.exchange_gains.metric:
+        title = f"Gain of whole merges in {run.metrics[gate_metric].title}"
         curves.append(("merge_gain", title, history.merge_gains, {}))
+    spans = run.incident_spans if len(run.incident_spans) <= MAX_MARKED_INCIDENTS else []
+    clock, marks = run.state.clock_name, [(span.start, span.number) for span in spans]
     for name, title, own, baseline in curves:
-        over_time, over_rounds = sections.build_curve_plots(report, title, own, baseline)
-        if over_rounds.bands:
-            yield name, f"{title} by round", CurveChart(over_rounds)
-            yield (
-                f"{name}_by_time",
-                f"{title} by {history.last_state.clock_name}",
-                CurveChart(over_time),
-            )
-    if plot := traffic.build_score_by_bytes(report):
-        y_label = f"{'Test' if history.scores['test'] else 'Validation'} {lead.title}"
-        yield f"{lead.key}_by_bytes", plot.title, CurveChart(replace(plot, title=y_label))
+        if by_round := aggregate_by_round(own):
+            lines = _extract_lines(own, "round"), aggregate_by_round(baseline)
+            yield name, f"{title} by round", CurveChart(title, "round", by_round, *lines)
+            lines = _extract_lines(own, "t"), aggregate_by_time(baseline)
+            chart = CurveChart(title, f"{clock}, s", aggregate_by_time(own), *lines, marks)
+            yield f"{name}_by_time", f"{title} by {clock}", chart
+    split = "test" if history.scores["test"] else "validation"
+    bands = aggregate_by_bytes(aggregate_by_time(history.scores[split]), history.bytes_over_time)
+    if bands and history.bytes_over_time:
+        # the local-only baseline sends nothing, so its last score is a horizontal line
+        last = aggregate_by_time(local.scores[split])[-1:]
+        level = [replace(band, x=x) for band in last for x in (bands[0].x, bands[-1].x)]
+        label = "MB sent by this site" if run.site else "MB sent by all together"
+        chart = CurveChart(f"{split.capitalize()} {lead.title}", label, bands, {}, level)
+        yield f"{lead.key}_by_bytes", f"Mean {split} {lead.title} against bytes sent", chart
 
 
-def _list_final_results(report: RunRecord) -> Charts:
-    lead, scores = report.metrics.leading, sections.list_final_scores(report)
+def _extract_lines(curves: Curves, axis: str) -> dict[str, list[tuple[float, float]]]:
+    """Return twin -> (x, value) with x from the field `axis`; a repeated round counts once."""
+    return {
+        twin: sorted({float(getattr(point, axis)): point.value for point in points}.items())
+        for twin, points in curves.items()
+        if points
+    }
+
+
+def _list_final_results(run: RunRecord) -> Charts:
+    lead = run.metrics.leading
+    scores = [(name, *run.get_final_scores(name)) for name in run.summary["twins"]]
     if len(scores) <= MAX_ROWS and any(value is not None for *_, value in scores):
         label = f"Test {lead.title}"
         yield f"{lead.key}_by_twin", f"{label} of each twin", ScoreChart(scores, label)
-    matrices, together = confusion.collect_confusion_matrices(report)
-    named = [("confusion", "all twins together", together)] if together else []
-    named += [(f"{twin}/confusion", twin, matrix) for twin, matrix in matrices.items()]
-    for name, whose, (counts, classes) in named:
-        classes = [escape_control_characters(str(each)) for each in classes or range(len(counts))]
-        chart = MatrixChart(counts, classes, classes, CONFUSION_LABELS, "counts")
-        yield name, f"Confusion matrix of {whose}", chart
+    for name, title, counts, classes in _list_confusions(run):
+        names = classes if len(classes) == len(counts) else range(len(counts))
+        names = [escape_control_characters(str(each)) for each in names]
+        yield name, title, MatrixChart(counts, names, names, CONFUSION_LABELS, "counts")
 
 
-def _list_labels(report: RunRecord) -> Charts:
-    twins = sections.select_listed_twins(report.summary, report.metrics.leading)
-    bars = {twin: sections.get_label_counts(report, twin) for twin in twins}
-    bars = {twin: counts for twin, counts in bars.items() if any(counts)}
-    if not bars:
+def _list_confusions(run: RunRecord) -> Iterator[tuple[str, str, Any, Sequence[str]]]:
+    """Yield name, title, counts [true, predicted] and classes; a test image counts once in each."""
+    matrices = {
+        name: twin["test"]["confusion"]
+        for name, twin in run.summary["twins"].items()
+        if twin["test"].get("confusion") and name not in run.facts.attacks
+    }
+    is_mean = len(matrices) > 1 and not run.site
+    title = "Test images by true and predicted class" + ", mean over the twins" * is_mean
+    if run.classifier:
+        yield "confusion", title, run.classifier["confusion"], run.classes
+    elif len(set(map(len, matrices.values()))) == 1 and not run.facts.has_domains:
+        total = np.sum([*matrices.values()], axis=0) / (len(matrices) if is_mean else 1)
+        yield "confusion", title, total.tolist(), run.classes
+    if (sites := run.summary.get("sites", {}).get("total")) and "confusion" in sites["test"]:
+        title = f"Summed confusion matrix of {name_total(sites)}"
+        yield "confusion_of_sites", title, sites["test"]["confusion"], run.classes
+    for name, counts in matrices.items():
+        classes = run.facts.get_twin(name).classes or run.classes
+        yield f"{name}/confusion", f"Confusion matrix of {name}", counts, classes
+
+
+def _list_labels(run: RunRecord) -> Charts:
+    bars = {name: [*(run.facts.get_twin(name).labels or {}).values()] for name in run.listed_twins}
+    if not (bars := {twin: counts for twin, counts in bars.items() if any(counts)}):
         return
-    plan, count, label = (
-        report.history.last_state.plan,
-        max(map(len, bars.values())),
-        "number of labels",
-    )
-    classes = [escape_control_characters(each) for each in (plan.classes if plan else ())]
-    if any("classes" in facts for facts in report.raw_facts.get("twins", {}).values()):
+    count, label = max(map(len, bars.values())), "number of labels"
+    classes = [escape_control_characters(each) for each in run.classes]
+    if run.facts.has_domains:
         classes, label = [], f"{label}\n(each twin has classes of its own)"
-    if len(twins) < len(report.summary["twins"]):
-        label += f"\n(the {len(twins)} weakest and strongest twins)"
+    if len(run.listed_twins) < len(run.summary["twins"]):
+        label += f"\n(the {len(run.listed_twins)} weakest and strongest twins)"
     classes = [*classes, *(f"class {index}" for index in range(len(classes), count))][:count]
     bars = {twin: [*counts, *[0] * (count - len(counts))] for twin, counts in bars.items()}
     yield "labels", "Labels of each twin", BarChart(bars, classes, label)
+
+
+def _list_senders(history: RunHistory) -> dict[str, tuple[float, float]]:
+    """Return participant -> bytes (delivered, lost) of those who sent most."""
+    traffic = {name: one for name, one in history.traffic.items() if one.sent}
+    most = {*sorted(traffic, key=lambda name: (-traffic[name].bytes, name))[:MAX_SENDERS]}
+    return {
+        name: (float(traffic[name].bytes - traffic[name].bytes_lost), traffic[name].bytes_lost)
+        for name in [*history.last_state.rows, CLOUD]
+        if name in most
+    }
 
 
 def _list_exchange_charts(report: RunRecord) -> Charts:
@@ -139,10 +198,9 @@ def _list_exchange_charts(report: RunRecord) -> Charts:
             f"{state.split} {state.headline_metric.title}",
         )
         yield "topology", "Graph with traffic and last scores", network
-    if not report.is_live and (sent := traffic.list_bytes_sent(history)):
-        bars = {name: (count - lost, lost) for name, count, lost in sent}
+    if not report.is_live and (bars := _list_senders(history)):
         label = "MB sent, header included"
-        if len(history.traffic) > traffic.MAX_SENDERS:
+        if len(history.traffic) > MAX_SENDERS:
             label += f"\n(the {len(bars)} who sent most, of {len(history.traffic):,})"
         yield "traffic", "Bytes sent", BarChart(bars, ("delivered", "lost"), label, 1e6)
     if len(twins) > MAX_ROWS:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from p2pftl.report.charts.svg import MAX_TWIN_CURVES, Plot
 from p2pftl.report.figures.figure import (
     BLUE,
     COLUMN_WIDTH,
@@ -15,10 +14,12 @@ from p2pftl.report.figures.figure import (
     PALE,
     VERMILION,
 )
+from p2pftl.results.history import CurveBand
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+MAX_TWIN_CURVES = 16  # with more twins, only mean and range are drawn
 MAX_MARKERS = 12  # a curve of more points has no markers
 DASHES = ("-", "--", "-.", ":")
 X_COLUMNS = {"virtual time, s": "virtual_seconds", "MB sent by all together": "megabytes_sent"}
@@ -29,54 +30,58 @@ class CurveChart:
     """Mean, range and single curves of the twins, and the mean of the local-only baseline.
 
     Attributes:
-        plot: the curves; its title is written at the y axis
+        bands: mean and range over the twins
+        twin_curves: twin -> (x, y) points
+        incident_marks: (x, number) of incidents
     """
 
-    plot: Plot
+    y_label: str
+    x_label: str
+    bands: Sequence[CurveBand]
+    twin_curves: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
+    baseline_bands: Sequence[CurveBand] = ()
+    incident_marks: Sequence[tuple[float, int]] = ()
     size = (COLUMN_WIDTH, 54.0)
 
     def list_rows(self) -> Iterator[Sequence[object]]:
-        plot = self.plot
-        x_column = X_COLUMNS.get(plot.x_label, plot.x_label)
+        x_column = X_COLUMNS.get(self.x_label, self.x_label)
         yield "series", x_column, "value", "lowest", "highest", "twins"
-        for series, bands in (("mean", plot.bands), ("local-only baseline", plot.baseline_bands)):
+        for series, bands in (("mean", self.bands), ("local-only baseline", self.baseline_bands)):
             for band in bands:
                 yield series, band.x, band.mean, band.low, band.high, band.twins
-        for twin, points in plot.twin_curves.items():
+        for twin, points in self.twin_curves.items():
             for x, value in points:
                 yield twin, x, value, None, None, None
 
     def draw(self, axes: Axes) -> None:
         from matplotlib.ticker import MaxNLocator
 
-        plot = self.plot
-        xs = [band.x for band in plot.bands]
-        lows, highs = [band.low for band in plot.bands], [band.high for band in plot.bands]
+        xs = [band.x for band in self.bands]
+        lows, highs = [band.low for band in self.bands], [band.high for band in self.bands]
         means = (
-            (plot.bands, "mean of the twins", BLUE, "-", "o"),
-            (plot.baseline_bands, "local-only baseline", VERMILION, "--", "s"),
+            (self.bands, "mean of the twins", BLUE, "-", "o"),
+            (self.baseline_bands, "local-only baseline", VERMILION, "--", "s"),
         )
         for bands, label, colour, dashes, marker in means:
             if bands:
                 marker = marker if len(xs) <= MAX_MARKERS else ""
                 line = [band.x for band in bands], [band.mean for band in bands]
                 axes.plot(*line, c=colour, ls=dashes, marker=marker, ms=2.5, label=label, zorder=3)
-        if len(xs) > 1:
+        if lows != highs and len(xs) > 1:
             axes.fill_between(xs, lows, highs, color=PALE, lw=0, label="lowest to highest")
-        else:
+        elif lows != highs:
             axes.vlines(xs, lows, highs, color=PALE, lw=6, label="lowest to highest", zorder=1)
-        if len(plot.twin_curves) <= MAX_TWIN_CURVES:
-            alpha = 0.4 if len(plot.twin_curves) <= 16 else 0.15
-            for points in plot.twin_curves.values():
+        if lows != highs and len(self.twin_curves) <= MAX_TWIN_CURVES:
+            for points in self.twin_curves.values():
                 marker = "_" if len(points) == 1 else ""
                 line = [x for x, _ in points], [value for _, value in points]
-                axes.plot(*line, c=BLUE, alpha=alpha, lw=0.4, marker=marker, label="each twin")
-        axes.set(xlabel=plot.x_label, ylabel=textwrap.fill(plot.title, 28))
+                axes.plot(*line, c=BLUE, alpha=0.4, lw=0.4, marker=marker, label="each twin")
+        axes.set(xlabel=self.x_label, ylabel=textwrap.fill(self.y_label, 28))
         axes.grid(axis="y")
         axes.set_xlim(left=0)
-        if plot.x_label == "round":
+        if self.x_label == "round":
             axes.xaxis.set_major_locator(MaxNLocator(7, steps=[1, 2, 5, 10], integer=True))
-        mark_incidents(axes, [(at, number) for at, number, _ in plot.incident_marks])
+        mark_incidents(axes, self.incident_marks)
 
 
 def mark_incidents(axes: Axes, incidents: Sequence[tuple[float, int]]) -> None:

@@ -110,6 +110,8 @@ class MatrixChart:
     def _format_cells(self, tints: np.ndarray[Any, Any]) -> dict[tuple[int, int], str]:
         values = tints.tolist() if self.kind == "weights" else self.cells
         pattern = {"counts": ".0f", "weights": ".2f", "gains": "+.3f"}[self.kind]
+        if self.kind == "counts" and any(value % 1 for line in values for value in line if value):
+            pattern = ".1f"  # the mean over twins that disagree
         return {
             (row, column): format(value, pattern).replace("-", "−")
             for row, line in enumerate(values)

@@ -17,7 +17,8 @@ from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
 from p2pftl.report.html import make_tag
-from p2pftl.report.pages.run_report import CONTENT_SECURITY_POLICY, render_html_page
+from p2pftl.report.page import CONTENT_SECURITY_POLICY
+from p2pftl.report.pages.sections import render_html_page
 from p2pftl.report.scanner import overview
 from p2pftl.report.scanner.overview import OVERVIEW_FILE, format_page_title, get_page_file
 from p2pftl.report.scanner.record import ScannerRecord, build_scanner_record

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import numpy as np
+import numpy.typing as npt
 from annotated_types import Interval
 
 from p2pftl.data.cohort import Cohort
@@ -182,13 +183,15 @@ class ExpertsTask(ExtendedParametersTask[Experts]):
         stored_gate[: len(gate)] = gate.detach().numpy()
         return replace(result, vector=vector)
 
-    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
-        """Return the metrics of the mixture."""
+    def compute_logits(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> tuple[Tensor, npt.NDArray[np.int64]]:
+        """Return the logits of the mixture."""
         cohort = self.task.cohort(split, data)
         if not len(cohort):
-            return {}
-        logits = MIXTURES[self.policy.gate](*self._read_mixture(vector, cohort, round, data))
-        return self.task.score_outputs(logits, split, data)
+            return super().compute_logits(vector, split, data, round)
+        mixture = self._read_mixture(vector, cohort, round, data)
+        return MIXTURES[self.policy.gate](*mixture), cohort.labels
 
     def _keep_head(self, vector: Vector, teacher: Teacher) -> None:
         """Write a head to the place of its sender in `vector`, else to the first free one."""

@@ -166,9 +166,11 @@ class StatisticsTask(ExtendedParametersTask[P]):
         )
         return compute_class_statistics(embeddings[rows], images.labels[rows], self.task.classes)
 
-    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
-        """Return the metrics of the model with the head computed from the statistics."""
-        return self.task.score(self._attach_head(vector), split, data, round)
+    def compute_logits(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> tuple[Tensor, npt.NDArray[np.int64]]:
+        """Return the logits of the model with the head computed from the statistics."""
+        return self.task.compute_logits(self._attach_head(vector), split, data, round)
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
         """Return the logits of the model with the head computed from the statistics."""

@@ -146,7 +146,8 @@ class SyntheticCT(PhantomSource):
         from p2pftl.synthetic.dicom_write import kernel_name
 
         group = f"{scanner.vendor} {kernel_name(scanner)}"
-        return replace(sample, file=str(folder / _name_file(sample.index)), index=0, scanner=group)
+        file = str(folder / _name_file(sample.index))
+        return replace(sample, file=file, index=0, scanner=group, acquisition=group)
 
     def _choose_pathology(self, sample: Sample, seed: int) -> Pathology:
         return choose_pathology(self.task, sample, seed)

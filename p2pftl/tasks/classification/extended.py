@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.distillation.extension import ParameterExtension
@@ -67,7 +68,14 @@ class ExtendedParametersTask(Generic[P]):
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the model."""
-        return self.task.score(self.split_vector(vector)[0], split, data, round)
+        logits, _ = self.compute_logits(vector, split, data, round)
+        return self.task.score_outputs(logits, split, data)
+
+    def compute_logits(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> tuple[Tensor, npt.NDArray[np.int64]]:
+        """Return the logits [N, classes] that the twin is scored with, and the labels [N]."""
+        return self.task.compute_logits(self.split_vector(vector)[0], split, data, round)
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
         """Return the logits of the model for images."""

@@ -10,6 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
+import numpy as np
+import numpy.typing as npt
+
 from p2pftl.learning.config import CLASSIFICATION_METRICS, Compute
 from p2pftl.learning.distillation.extension import extend_layout, has_extra_parameters
 from p2pftl.metrics import ImageMetric, MetricSet
@@ -89,11 +92,13 @@ class Classification(NetworkTask):
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
     ) -> Mapping[str, Sequence[Any]]:
-        """Return the most likely class, the probability of each, and that with a site's prior."""
+        """Return the predicted class, the probability of each, and that with a site's prior."""
         from p2pftl.tasks.image_network import compute_answers
 
         logits = compute_answers(network, cohort)
         columns = tabulate_classes(logits, card["classes"])
+        chosen = choose_classes(logits.double().softmax(1).numpy(), card)
+        columns["prediction"] = [card["classes"][label] for label in chosen]
         if prior := card.get("own_prior"):
             own = tabulate_classes(logits + logits.new_tensor(prior).log(), card["classes"])
             columns["with site prior"] = own["prediction"]
@@ -115,6 +120,16 @@ class Classification(NetworkTask):
         start = setup.make_once("extended start", extended.initial_parameters)
         shared: Task = replace(extended, start=start)
         return shared
+
+
+def choose_classes(
+    probabilities: npt.NDArray[np.float64], card: Mapping[str, Any]
+) -> npt.NDArray[np.int64]:
+    """Return the classes [N] for probabilities [N, classes], by the card's threshold, if any."""
+    if not (threshold := card.get("threshold")):
+        return np.asarray(probabilities.argmax(1))
+    positive = int(threshold["positive"])
+    return np.where(probabilities[:, positive] > threshold["value"], positive, 1 - positive)
 
 
 def tabulate_classes(logits: Tensor, classes: Sequence[str]) -> dict[str, list[Any]]:

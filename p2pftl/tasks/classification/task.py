@@ -47,14 +47,22 @@ class ClassificationTask(NetworkLearner):
         With `own_test_rows` it holds the metrics of the own one too, as "own_test". Those of the
         own site hold what the prior changes, as "own_prior".
         """
+        return self.score_outputs(self.compute_logits(vector, split, data, round)[0], split, data)
+
+    def compute_logits(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> tuple[Tensor, npt.NDArray[np.int64]]:
+        """Return logits [N, classes] without the site's class prior, and labels [N], of `split`."""
         cohort = self.cohort(split, data)
-        if len(cohort) == 0:
-            return {}
+        if not len(cohort):
+            return torch.empty(0, self.classes), cohort.labels
         batches = iterate_logits(self.cache, vector, cohort, self.count_frozen(round, data))
-        return self.score_outputs(join_batches(batches, len(cohort)), split, data)
+        return join_batches(batches, len(cohort)), cohort.labels
 
     def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
         """Return the metrics of logits [N, classes] for the images of `split`, as `score` does."""
+        if not len(logits):
+            return {}
         log_priors = None
         if self.recipe.own_prior and split in OWN_PATIENTS:
             log_priors = compute_log_priors(self.cohort("train", data).labels, self.classes)

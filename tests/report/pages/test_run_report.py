@@ -2,7 +2,6 @@
 
 import re
 from dataclasses import replace
-from functools import partial
 from html.parser import HTMLParser
 from xml.etree import ElementTree
 
@@ -10,24 +9,23 @@ import pytest
 
 from p2pftl import events
 from p2pftl.errors import CheckpointError
-from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.report import narrative
-from p2pftl.report.charts.svg import Plot, Scale, choose_tick_step, draw_curves
 from p2pftl.report.pages import run_report
+from p2pftl.report.pages.verdict import judge_run
 from p2pftl.results import record
 from p2pftl.results.history import (
-    CurveBand,
     CurvePoint,
     aggregate_by_bytes,
     aggregate_by_round,
     aggregate_by_time,
     build_history,
 )
+from p2pftl.results.run_record import load_run
 from p2pftl.results.summary import RunSummary, write_summary
 from tests.report.staged import MESSAGE, png, save, staged
 
 VOID = {"meta", "img"}
-DRAWN = {"line", "path", "rect", "circle"}
+DRAWN = {"path", "rect", "use", "image"}
 
 
 class Balanced(HTMLParser):
@@ -56,8 +54,8 @@ def sound(text):
     parser.feed(text)
     assert parser.open == []
     for drawing in re.findall(r"<svg.*?</svg>", text, flags=re.S):
-        ElementTree.fromstring(drawing)
-        assert not re.search(r"\b(nan|inf)\b", drawing.split("<text")[0])
+        ElementTree.fromstring(drawing.replace("xlink:", ""))
+        assert not re.search(r"\b(nan|inf)\b", re.sub("base64,[^>]*|<text.*?</text>", "", drawing))
     assert "http://" not in text
     assert "https://" not in text
     assert "<script" not in text
@@ -82,7 +80,7 @@ def recorded(run, stream):
     ("comes_back", "words"),
     [
         (False, r"cloud failed at 62.0 s of \S+ s and did not come back.*that, reaches 50.0 %"),
-        (True, r"went on without its answer \d+ times. The cloud&#x27;s own model reaches 50.0 %"),
+        (True, r"went on without its answer \d+ times. The cloud&#39;s own model reaches 50.0 %"),
     ],
 )
 def test_the_score_of_the_cloud_stands_beside_its_failure(tmp_path, comes_back, words):
@@ -93,14 +91,14 @@ def test_the_score_of_the_cloud_stands_beside_its_failure(tmp_path, comes_back, 
         for event in staged(twins=6)
         if comes_back or not isinstance(event, events.IncidentEnded)
     ]
-    assert re.search(words, write_report(recorded(tmp_path, stream)).partition("</header>")[0])
+    assert re.search(words, write_report(recorded(tmp_path, stream)))
 
 
 def test_pictures_of_results_are_not_called_detections_in_other_tasks(tmp_path):
     run = save(tmp_path, twins=2, rounds=2)
     (run / "previews" / "ct-01.png").rename(run / "previews" / "ct-01-found.png")
     text = write_report(run)
-    assert "<h2>What the twins answer</h2>" in text
+    assert "What the twins answer" in text
     assert "detections" not in text
 
 
@@ -112,41 +110,42 @@ def test_one_of_a_thing_has_no_plural(tmp_path):
     )
 
 
+@pytest.mark.charts
 def test_the_report_tells_the_whole_run_in_one_small_file(tmp_path):
     text = write_report(save(tmp_path / "run"))
     assert len(text) < 400_000
     for words in (
-        "Eight twins of CT scanners",
+        "8 twins of CT scanners",
         "local-only baseline",
-        "95 % interval",
+        "For research, not a medical device",
         "The cloud is down",
         "incarnation 2",
         "ct-08 joins late",
-        "Confusion",
+        "by true and predicted class",
         "Traffic",
         "not finite",
         "receiver down",
         "spectral gap",
         "Every twin",
-        "Run it again",
+        "About this run",
         "p2pftl run scenario.yaml",
     ):
         assert words in text
-    assert text.count("data:image/png;base64,") == 8
+    assert text.count('<img src="data:image/png;base64,') == 8
+    charts = re.findall(r'<svg [^>]*aria-label="([^"]*)"', text)
+    assert len(set(charts)) == len(charts) > 6
+    headings = re.findall(r'<h2 id="([^"]*)"', text)
+    assert re.findall(r'<li><a href="#([^"]*)"', text) == headings
+    assert headings[-3:] == ["traffic", "about-this-run", "glossary"]
 
 
-def test_the_traffic_section_says_what_a_message_holds_and_what_accuracy_the_bytes_bought(tmp_path):
-    text = (
-        write_report(save(tmp_path / "run")).partition("<h2>Traffic</h2>")[2].partition("<h2>")[0]
-    )
-    assert "Mean test accuracy against bytes sent" in text
-    assert "local-only" in text
+def test_the_traffic_section_says_what_a_message_holds(tmp_path):
+    text = write_report(save(tmp_path / "run")).partition(">Traffic</h2>")[2].partition("<h2")[0]
     assert "<td>half</td>" in text
     assert f"{4 * 47_936 / 1000:.0f} kB" in text
     assert f"{100 * 400 / (MESSAGE - 400):.2f} % of the payload" in text
     (tmp_path / "alone").mkdir()
     alone = write_report(recorded(tmp_path / "alone", staged(exchange=False, rounds=3)))
-    assert "against bytes sent" not in alone
     assert "of the payload" not in alone
 
 
@@ -229,6 +228,7 @@ def test_previews_are_shown_once_per_scanner_and_within_bounds(tmp_path):
     assert 1 < shown <= 24
 
 
+@pytest.mark.charts
 def test_names_from_a_scenario_cannot_break_the_page(tmp_path):
     evil = "<script>alert('x')</script>\"&"
     stream = [
@@ -286,22 +286,29 @@ def test_a_folder_without_events_is_refused(tmp_path):
         run_report.write_run_report(tmp_path)
 
 
-def test_the_verdict_is_only_as_strong_as_the_interval():
-    describe = partial(narrative.describe_margin, CLASSIFICATION_METRICS["accuracy"])
-    assert describe(0.1, (0.05, 0.15)).startswith("Exchange brought 10.0")
-    assert describe(-0.1, (-0.15, -0.05)).startswith("Exchange cost 10.0")
-    assert "not clearly different" in describe(0.1, (-0.05, 0.25))
-    assert "brought 10.0 percentage points" in describe(0.1, None)
-    loss = CLASSIFICATION_METRICS["loss"]
-    assert narrative.describe_margin(loss, -0.1, None) == "Exchange brought 0.100."
-    assert narrative.describe_margin(loss, 0.1, (0.05, 0.15)).startswith("Exchange cost 0.100")
+@pytest.mark.parametrize(
+    ("margin", "words"),
+    [
+        ([0.1, 0.05, 0.15], "is better than"),
+        ([-0.1, -0.15, -0.05], "is worse than"),
+        ([0.1, -0.05, 0.25], "does not show"),
+        (None, "of 8 twins gained"),
+    ],
+)
+def test_the_verdict_is_only_as_strong_as_the_interval(tmp_path, margin, words):
+    run = load_run(save(tmp_path, rounds=2))
+    run.summary["evaluation"] = {"leading": {"value": [0.8, 0.7, 0.9], "margin": margin}}
+    verdict = judge_run(run)
+    assert words in verdict.sentences[1]
+    assert verdict.figures[0] == ("test accuracy", "80.0 %", "95 % CI 70.0 to 90.0")
+    assert ("CI" in verdict.figures[3].detail) == bool(margin)
 
 
 def test_the_story_says_how_each_incident_was_survived():
     history = build_history((0.0, event) for event in staged())
     told = {
-        span.kind + ",".join(span.twins): text
-        for span, text in narrative.describe_incidents(history, history.number_incidents())
+        span.kind + ",".join(span.twins): narrative.describe_incident(history, span)
+        for span in history.number_incidents()
     }
     assert "went on without it" in told["outagecloud"]
     assert "merged again at" in told["outagecloud"]
@@ -358,22 +365,6 @@ def test_over_time_every_twin_keeps_its_last_value():
     assert [band.x for band in moved] == [1.0, 1.0, 3.0]
 
 
-def test_ticks_are_round_numbers_inside_the_range():
-    for low, high in ((0.0, 1.0), (0.31, 0.87), (0.0, 353.8), (0.0, 12.0), (1e-6, 3e-6)):
-        ticks = Scale(low, high, 0, 100).ticks(5)
-        assert 2 <= len(ticks) <= 8
-        assert all(low - 1e-9 <= tick <= high + 1e-9 for tick in ticks)
-    assert choose_tick_step(0.0) == 1.0
-
-
-def test_a_flat_curve_and_a_curve_of_one_moment_can_be_drawn():
-    for bands in (
-        [CurveBand(0.0, 0.5, 0.5, 0.5, 1)],
-        [CurveBand(0.0, 0.5, 0.5, 0.5, 1), CurveBand(9.0, 0.5, 0.5, 0.5, 1)],
-    ):
-        ElementTree.fromstring(draw_curves(Plot("flat", "round", bands)))
-
-
 def test_the_report_explains_its_words_and_shows_no_raw_lists(tmp_path):
     stream = staged(twins=2, rounds=4)
     plan = next(event for event in stream if isinstance(event, events.RunPlanned))
@@ -381,14 +372,8 @@ def test_the_report_explains_its_words_and_shows_no_raw_lists(tmp_path):
     text = write_report(recorded(tmp_path, stream))
     assert "test_patients" not in text
     assert "<td>-600, 1500</td>" in text
-    headline = text.partition("<h2>")[0]
-    assert {"twin", "virtual time", "AUROC"} < set(re.findall("<dfn>(.*?)</dfn>", headline))
-    assert "<dfn>spectral gap</dfn>" in text
-
-
-@pytest.mark.parametrize(("low", "high"), [(0.981, 0.999), (101.0, 119.0)])
-def test_the_numbers_of_a_narrow_axis_differ(low, high):
-    bands = [CurveBand(1.0, low, low, low, 1), CurveBand(2.0, high, high, high, 1)]
-    drawing = draw_curves(Plot("x", "round", bands))
-    ticks = re.findall(r'class="tick" text-anchor="end">([^<]+)', drawing)
-    assert len(set(ticks)) == len(ticks) > 3
+    before, _, glossary = text.partition('<h2 id="glossary">')
+    assert "<dfn>" not in before
+    assert {"twin", "virtual time", "AUROC", "spectral gap"} < {
+        *re.findall("<dfn>(.*?)<", glossary)
+    }
