@@ -92,6 +92,7 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
     from p2pftl.report.figures import list_figures
     from p2pftl.report.figures.devices import list_watch_figures
     from p2pftl.results.record import EVENTS_FILE
+    from p2pftl.results.scanners.record import CHART_DAYS
     from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 
     if (folder / EVENTS_FILE).exists():
@@ -99,8 +100,8 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
     if logs := sorted(folder.glob(f"*{DEVICE_LOG_SUFFIX}")):
         names = [log.name.removesuffix(DEVICE_LOG_SUFFIX) for log in logs]
         run = folder.resolve().parent  # of RUN/twins, whose plan has their limits
-        has_plan = (run / EVENTS_FILE).exists()
-        records = load_scanner_records(folder, names, run if has_plan else None, time.time())
+        planned = run if (run / EVENTS_FILE).exists() else None
+        records = load_scanner_records(folder, names, planned, time.time(), CHART_DAYS)
         return list_watch_figures(records)
     from p2pftl.comparison.compare import COMPARISON_FILE
     from p2pftl.comparison.output.figures import list_comparison_figures

@@ -467,11 +467,21 @@ def replay(
     return runner.replay_run(folder, speed)
 
 
-def report(folder: RunFolderArgument) -> int:
+def report(
+    folder: RunFolderArgument,
+    scanner: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="Draw every chart on the page of this scanner, or of 'all'. Repeatable.",
+            show_default=False,
+        ),
+    ] = None,
+) -> int:
     """Write the report of a run again, from its events."""
     from p2pftl.runner import run as runner
 
-    return runner.rebuild_report(folder)
+    return runner.rebuild_report(folder, scanner or ())
 
 
 @app.callback(invoke_without_command=True)

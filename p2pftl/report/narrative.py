@@ -200,38 +200,6 @@ def describe_traffic(history: RunHistory) -> str:
     return words
 
 
-def describe_scanners(history: RunHistory) -> str:
-    """Describe quarantines and services of the scanners and their effect on the learning.
-
-    Return "" if no twin has a device.
-    """
-    if not history.devices:
-        return ""
-    devices = history.devices.values()
-    quarantined = [name for name, device in sorted(history.devices.items()) if device.quarantines]
-    services = sum(len(device.services) for device in devices)
-    withheld = sum(len(device.withheld_updates) for device in devices)
-    left_out = sum(event.images for device in devices for event in device.study_withdrawals)
-    adapted = sum(len(device.adaptations) for device in devices)
-    if quarantined:
-        verb = "was" if len(quarantined) == 1 else "were"
-        words = f"{join_names(quarantined)} {verb} quarantined"
-    else:
-        words = "none was quarantined"
-    text = (
-        f"{format_count(len(devices), 'scanner')} worked behind the twins; {words}, with"
-        f" {format_count(services, 'service')} in all; {format_count(left_out, 'image')} left the"
-        f" training and validation sets and {format_count(withheld, 'update')} stayed with the"
-        " twin."
-    )
-    if adapted:
-        text += (
-            " After a change of protocol, a twin trained only its normalisation layers and its"
-            f" head, without its neighbours, in {format_count(adapted, 'round')}."
-        )
-    return text
-
-
 def describe_exchange_gains(exchange_gains: ExchangeGains) -> list[str]:
     """Describe the gains in a few sentences: all updates, whole merges, and the worst edge."""
     total = sum_exchange_stats(exchange_gains.edges.values())

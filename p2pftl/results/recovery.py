@@ -7,7 +7,7 @@ that time.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from p2pftl.metrics import Metric
@@ -117,3 +117,33 @@ def list_recoveries(history: RunHistory) -> list[Recovery]:
             Recovery(twin, start, settings["day_s"], metric, settings["limit"], curves)
         )
     return recoveries
+
+
+def list_withheld_spans(history: RunHistory, recovery: Recovery) -> list[tuple[float, float]]:
+    """Return the days from the first of a series of withheld rounds to the end of the last."""
+    ends = history.round_ends[recovery.twin]
+    spans: list[tuple[float, float]] = []
+    last_round = None
+    for event in history.devices[recovery.twin].withheld_updates:
+        end = min((t for t in ends if t >= event.t), default=event.t)
+        start = spans.pop()[0] if event.round - 1 == last_round else event.t
+        spans.append((start, end))
+        last_round = event.round
+    day = recovery.to_day
+    return [(day(start), day(end)) for start, end in spans if end >= recovery.start]
+
+
+def list_recovery_steps(history: RunHistory, recovery: Recovery) -> Iterator[tuple[float, str]]:
+    """Yield day and text of what happened to the scanner and of what its twin did."""
+    for span in history.incident_spans:
+        if span.start == recovery.start and recovery.twin in span.twins:
+            yield 0.0, span.text
+    adaptations = history.devices[recovery.twin].adaptations
+    if first := next((event for event in adaptations if event.t >= recovery.start), None):
+        yield recovery.to_day(first.t), f"its twin begins to re-learn: {first.reason}"
+    for start, end in list_withheld_spans(history, recovery):
+        yield start, "it keeps its model out of its neighbours'"
+        if end < recovery.to_day(history.round_ends[recovery.twin][-1]):
+            yield end, "it comes back, and sends its model again"
+    if recovery.days:
+        yield recovery.days, "its answers are trustworthy"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -12,6 +13,7 @@ from p2pftl.results.history import IncidentSpan, RunHistory, build_history
 from p2pftl.results.plan_facts import PlanFacts
 from p2pftl.results.record import EVENTS_FILE, compute_event_digest, read_events
 from p2pftl.results.run_state import RunState
+from p2pftl.results.scanners.record import ScannerRecord
 from p2pftl.results.summary import SUMMARY_FILE, RunSummary, SummaryDict, read_metrics
 
 LOCAL_BASELINE_FOLDER = "local_baseline"
@@ -57,6 +59,20 @@ class RunRecord:
     def incident_spans(self) -> list[IncidentSpan]:
         """The incidents, numbered in order of their start."""
         return self.history.number_incidents()
+
+    @cached_property
+    def scanners(self) -> list[ScannerRecord]:
+        """The simulated scanners, those with most incidents and quarantines first."""
+        scanners = [
+            ScannerRecord.from_run(name, device, self.facts.get_twin(name))
+            for name, device in sorted(self.history.devices.items())
+            # the name becomes that of a page, so it must be safe in a path
+            if device.lifecycle_changes and re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", name)
+        ]
+        return sorted(
+            scanners,
+            key=lambda each: (-len(each.history.incidents), -len(each.history.quarantines)),
+        )
 
     @property
     def classifier(self) -> SummaryDict:

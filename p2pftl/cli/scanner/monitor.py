@@ -12,7 +12,7 @@ import typer
 from p2pftl.terminal_text import print_text
 
 if TYPE_CHECKING:
-    from p2pftl.report.scanner.record import ScannerRecord
+    from p2pftl.results.scanners.record import ScannerRecord
     from p2pftl.scanner.state.log import DeviceLog
 
 AlarmCommand = Annotated[
@@ -63,7 +63,7 @@ class Monitor:
         timeout: float,
         once: bool = False,
     ) -> None:
-        from p2pftl.report.scanner.pages import PAGES_FOLDER, PageUpdater
+        from p2pftl.report.scanner.watch_pages import PAGES_FOLDER, PageUpdater
         from p2pftl.scanner.monitor.alarm_channels import create_alarm_channels
         from p2pftl.scanner.monitor.alarm_dispatch import AlarmDispatcher
 
@@ -101,31 +101,29 @@ def write_pages(
         out: folder to write to, None for `pages` in `place`
         days: days that the charts reach back
     """
-    from p2pftl.report.scanner.pages import PAGES_FOLDER, write_scanner_pages
+    from p2pftl.report.scanner.watch_pages import PAGES_FOLDER, write_watch_pages
 
     now = time.time()
-    scanners = load_scanner_records(place, names, run, now)
-    return write_scanner_pages(out or place / PAGES_FOLDER, scanners, now, days)
+    scanners = load_scanner_records(place, names, run, now, days)
+    return write_watch_pages(out or place / PAGES_FOLDER, scanners, now)
 
 
 def load_scanner_records(
-    place: Path, names: Sequence[str], run: Path | None, now: float
+    place: Path, names: Sequence[str], run: Path | None, now: float, days: int
 ) -> list[ScannerRecord]:
     """Read what the pages show at the time `now`, POSIX seconds; the rest as of `write_pages`."""
     from p2pftl.events import RunPlanned
-    from p2pftl.report.charts.lifecycle_bands import read_qa_policy
-    from p2pftl.report.scanner.record import build_scanner_record, note_overdue_phantom
     from p2pftl.results import record
+    from p2pftl.results.plan_facts import PlanFacts
+    from p2pftl.results.scanners.record import ScannerRecord, note_overdue_phantom
     from p2pftl.scanner.state.text_view import load_twin_log
-    from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
     events = record.read_events(run / record.EVENTS_FILE) if run else ()
-    facts = next((event.facts for _, event in events if isinstance(event, RunPlanned)), {})
+    plans = (event.facts for _, event in events if isinstance(event, RunPlanned))
+    facts = PlanFacts.read(next(plans, {}))
     scanners = []
     for name in names:
-        device = facts.get("twins", {}).get(name, {}).get("device") or {}
-        day_s, policy = device.get("day_s", SECONDS_PER_DAY), read_qa_policy(facts, name)
         log = load_twin_log(place, name)
         note_overdue_phantom(log, now)
-        scanners.append(build_scanner_record(name, log, now, day_s, policy))
+        scanners.append(ScannerRecord.from_log(name, log, now, days, facts.get_twin(name)))
     return scanners

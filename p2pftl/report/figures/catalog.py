@@ -16,8 +16,6 @@ from p2pftl.report.figures.evaluation import list_classifier_charts
 from p2pftl.report.figures.figure import Charts, Figure, collect_figures
 from p2pftl.report.figures.pairs import CONFUSION_LABELS, MatrixChart, NetworkChart
 from p2pftl.report.figures.rows import BarChart, Period, ScoreChart, TimelineChart
-from p2pftl.report.figures.scanner_charts import RecoveryChart
-from p2pftl.report.pages.recovery_section import list_withheld_spans
 from p2pftl.results.history import (
     Curves,
     RunHistory,
@@ -25,7 +23,6 @@ from p2pftl.results.history import (
     aggregate_by_round,
     aggregate_by_time,
 )
-from p2pftl.results.recovery import list_recoveries
 from p2pftl.results.run_record import RunRecord, load_run
 from p2pftl.results.run_state import CLOUD
 from p2pftl.results.sites import name_total
@@ -73,7 +70,7 @@ def list_run_figures(run: RunRecord) -> dict[str, Figure]:
 def _list_scanner_figures(run: RunRecord) -> dict[str, Figure]:
     # in a run the scanners are simulated, even if the images are real
     note = ", ".join(_list_notes(run, "simulated scanner"))
-    return collect_figures([(_list_recoveries(run), note), (list_scanner_charts(run), note)])
+    return collect_figures([(list_scanner_charts(run), note)])
 
 
 def _list_notes(run: RunRecord, *more: str) -> list[str]:
@@ -250,10 +247,3 @@ def _list_periods(report: RunRecord, name: str) -> Iterator[Period]:
             yield Period(name, kind, span.start, until, f"{span.number}: {span.text}")
     if name in history.last_state.rows and history.last_state.rows[name].lost:
         yield Period(name, "lost", end, end)
-
-
-def _list_recoveries(report: RunRecord) -> Charts:
-    for recovery in list_recoveries(report.history):
-        chart = RecoveryChart(recovery, list_withheld_spans(report.history, recovery))
-        title = f"{recovery.metric.heading} after the change of {recovery.twin}"
-        yield f"recovery_{recovery.twin}", title, chart

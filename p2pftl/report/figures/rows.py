@@ -23,8 +23,7 @@ from p2pftl.report.figures.figure import (
 )
 from p2pftl.report.figures.scanner_charts import (
     convert_day,
-    label_dates,
-    mark_learning_start,
+    finish_day_axis,
 )
 
 if TYPE_CHECKING:
@@ -39,17 +38,16 @@ BAR_STYLES: dict[str, dict[str, Any]] = {
     "absent": {"facecolor": "white", "edgecolor": ORANGE, "hatch": "//////"},
     "process dead": {"facecolor": VERMILION},
     "other incident": {"facecolor": ORANGE},
-    "being commissioned": {"facecolor": "#dddddd"},
+    "being commissioned": {"facecolor": GREY, "alpha": 0.25},
     "learning its baseline": {"facecolor": PALE},
-    "active": {"facecolor": SKY},
+    "active": {"facecolor": GREEN, "alpha": 0.45},
     "in doubt": {"facecolor": YELLOW, "hatch": "....."},
     "quarantined": {"facecolor": VERMILION, "hatch": "/////"},
     "in maintenance": {"facecolor": PURPLE, "hatch": "xxxxx"},
-    "being verified": {"facecolor": GREEN},
+    "being verified": {"facecolor": BLUE},
     "offline": {"facecolor": GREY},
     "retired": {"facecolor": "black"},
-    "images left out": {"facecolor": ORANGE},
-    "images in doubt": {"facecolor": ORANGE},
+    "images in doubt": {"facecolor": VERMILION, "alpha": 0.25},
 }
 POINT_STYLES: dict[str, dict[str, Any]] = {
     "end of a round": {"marker": "|", "color": "black", "markersize": 6, "markeredgewidth": 0.6},
@@ -192,10 +190,8 @@ class TimelineChart:
         first = min(period.start for period in self.periods) if self.dated else 0.0
         last = max(period.end for period in self.periods)
         axes.set_xlim(first, last if last > first else first + 1)
-        if self.dated:
-            label_dates(axes)
         mark_incidents(axes, self.incidents)
-        mark_learning_start(axes, self.learning_start)
+        finish_day_axis(axes, self.learning_start, self.dated)
 
     def _list_names(self) -> list[str]:
         return list(dict.fromkeys(period.participant for period in self.periods))

@@ -1,123 +1,116 @@
-"""Charts over the days of a scanner: control charts, and the recovery of its model."""
+"""Charts over the days of a scanner: control charts, and the recovery of its model.
+
+Days are device days of a simulated scanner, or days since 1970 of a real one (`dated`).
+"""
 
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from p2pftl.report.charts.control_charts import MAX_LINE_DOTS, ChartLine, ControlChart
-from p2pftl.report.charts.day_axis import format_day, list_day_ticks
-from p2pftl.report.charts.svg import Scale
-from p2pftl.report.figures.figure import (
-    BLUE,
-    COLUMN_WIDTH,
-    GREY,
-    ORANGE,
-    PALE,
-    PALETTE,
-    SKY,
-    VERMILION,
-)
+from p2pftl.report.figures.figure import BLUE, COLUMN_WIDTH, PALE, PALETTE, SKY, VERMILION
 from p2pftl.results.recovery import Recovery
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+Points = Sequence[tuple[float, float]]
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+FIRST_DAY, LAST_DAY = -350_000, 2_500_000  # a wrong clock may lie outside of the calendar
+MAX_DOTS = 120  # a line with more points has no dots
+MAX_NAMED_LINES = 8
 DASHES = ("-", "--", "-.", ":")
-LINE_STYLES: dict[str, dict[str, Any]] = {
-    "faint-line": {"color": SKY, "linewidth": 0.6},
-    "other-line": {"color": ORANGE, "linestyle": "--"},
-}
+SHADE: dict[str, Any] = {"color": VERMILION, "alpha": 0.16, "lw": 0}
 
 
 @dataclass(frozen=True)
-class ScannerChart:
-    """A control chart of a scanner, over device days.
+class ControlChart:
+    """Values of a scanner over days, with their limits and alarms.
 
     Attributes:
-        alarm_label: what its marked points mean
-        protocol: written below its title
+        lines: name -> (day, value); that of a single line is not written
+        limits: (value, name) of each dashed line
+        alarms: (day, value, reason) of each marked point
+        scatter: name of the line that has the daily values of a smoother one
+        band: name -> points of the lower and the upper edge of a band
+        from_zero: whether the y axis must show 0
+        steps: whether a value holds until the next one
+        doubtful_days: first and last day of each period whose images are in doubt
+        learning_start: day on which the learning began
     """
 
-    content: ControlChart
-    alarm_label: str
-    protocol: str = ""
-    size = (COLUMN_WIDTH, 54.0)
+    y_label: str
+    lines: Mapping[str, Points]
+    limits: Sequence[tuple[float, str]] = ()
+    alarms: Sequence[tuple[float, float, str]] = ()
+    alarm_label: str = "alarm"
+    scatter: str = ""
+    band: Mapping[str, Points] = field(default_factory=dict)
+    from_zero: bool = False
+    steps: bool = False
+    doubtful_days: Points = ()
+    learning_start: float | None = None
+    dated: bool = False
+    size = (COLUMN_WIDTH, 46.0)
 
     def list_rows(self) -> Iterator[Sequence[object]]:
-        content = self.content
-        when = partial(convert_day, dated=content.dated)
-        start, end = ("time", "until") if content.dated else ("device_day", "until_day")
+        when = partial(convert_day, dated=self.dated)
+        start, end = ("time", "until") if self.dated else ("device_day", "until_day")
         yield "series", start, "value", end, "remark"
-        unnamed = "line {}" if len(content.lines) > 1 else "value"
-        series = [
-            (self._name_line(line) or unnamed.format(number), line.points)
-            for number, line in enumerate(content.lines, 1)
-        ]
-        series += zip(content.area_names, content.area or (), strict=False)
-        for name, points in series:
+        for name, points in {**self.lines, **self.band}.items():
             for day, value in points:
                 yield name, when(day), value, None, None
-        for value, name in content.limits:
+        for value, name in self.limits:
             yield "limit", None, value, None, name
-        for day, value, reason in content.alarms:
+        for day, value, reason in self.alarms:
             yield self.alarm_label, when(day), value, None, reason
-        for first, last in content.quarantined_days:
-            yield self._name_quarantine(), when(first), None, when(last), None
+        for first, last in self.doubtful_days:
+            yield "images in doubt", when(first), None, when(last), None
 
     def draw(self, axes: Axes) -> None:
-        content = self.content
-        for index, line in enumerate(content.lines):
-            style: dict[str, Any] = {"color": BLUE, "linewidth": 1.0}
-            style |= LINE_STYLES.get(line.css_class, {})
-            if line.css_class.startswith("colour-"):
-                style |= {"color": PALETTE[index % 6], "linestyle": DASHES[index % len(DASHES)]}
+        self._draw_lines(axes)
+        if self.band:
+            lower, upper = self.band.values()
+            outline = zip(*lower, *reversed(upper), strict=True)
+            axes.fill(*outline, color=PALE, lw=0, label=" to ".join(self.band))
+        for value, name in self.limits:
+            axes.axhline(value, color=VERMILION, lw=0.7, ls="--", label="limit")
+            beside = axes.get_yaxis_transform()
+            axes.text(1.01, value, name, transform=beside, va="center", size=7)
+        if self.alarms:
+            days, values, _ = zip(*self.alarms, strict=True)
+            axes.plot(days, values, "D", color=VERMILION, ms=3, label=self.alarm_label)
+        if self.from_zero:
+            axes.update_datalim([(axes.dataLim.x0, 0.0)])
+        axes.margins(0.02, 0.07)
+        axes.set(xlabel="device day", ylabel=self.y_label, xlim=axes.get_xlim())
+        for start, end in self.doubtful_days:
+            axes.axvspan(start, end, label="images in doubt", **SHADE)
+        axes.grid(axis="y")
+        finish_day_axis(axes, self.learning_start, self.dated)
+
+    def _draw_lines(self, axes: Axes) -> None:
+        is_named = len(self.lines) + len(self.band) > 1 or "value" not in self.lines
+        plain = [name for name in self.lines if name != self.scatter]
+        for name, points in self.lines.items():
+            style: dict[str, Any] = {"color": SKY, "lw": 0.6}
+            if name in plain:
+                index = plain.index(name)
+                style = {"color": PALETTE[index % 5], "ls": DASHES[index % 4], "lw": 1.1}
+            has_dots = name == self.scatter or (len(self.lines) == 1 and not self.steps)
             axes.plot(
-                [day for day, _ in line.points],
-                [value for _, value in line.points],
-                drawstyle="steps-post" if line.steps else "default",
-                marker="." if line.dots and len(line.points) <= MAX_LINE_DOTS else "",
+                [day for day, _ in points],
+                [value for _, value in points],
+                drawstyle="steps-post" if self.steps else "default",
+                marker="." if has_dots and len(points) <= MAX_DOTS else "",
                 markersize=2.5,
-                label=self._name_line(line),
+                label=f" {name}" if is_named and len(plain) <= MAX_NAMED_LINES else "",
                 **style,
             )
-        if content.area:
-            upper, lower = content.area
-            outline = zip(*upper, *reversed(lower), strict=True)
-            axes.fill(*outline, color=PALE, lw=0, label=" to ".join(content.area_names[::-1]))
-        for value, _ in content.limits:
-            axes.axhline(value, color=GREY, lw=0.6, ls="--", label="limit")
-        if content.limits:
-            names = axes.secondary_yaxis("right")
-            names.set_ticks(*zip(*content.limits, strict=True))
-            names.spines["right"].set_visible(False)
-            names.tick_params(length=0, labelcolor=GREY)
-        if content.alarms:
-            days, values, _ = zip(*content.alarms, strict=True)
-            axes.plot(days, values, "D", color=VERMILION, ms=2.8, label=self.alarm_label)
-        for start, end in content.quarantined_days:
-            axes.axvspan(start, end, color=ORANGE, alpha=0.2, lw=0, label=self._name_quarantine())
-        title = "\n".join(textwrap.wrap(content.title, 45) + textwrap.wrap(self.protocol, 45))
-        axes.set(xlabel="device day", xlim=content.day_range, title=title)
-        if content.dated:
-            label_dates(axes)
-        axes.grid(axis="y")
-        if content.axis_min is not None:
-            axes.update_datalim([(content.day_range[0], content.axis_min)])
-            axes.autoscale(axis="y")
-        mark_learning_start(axes, content.learning_start)
-
-    def _name_quarantine(self) -> str:
-        return "images in doubt" if self.content.dated else "images left out"
-
-    def _name_line(self, line: ChartLine) -> str:
-        """Return the name of a line; daily values beside their average have none on the page."""
-        if not line.name and any(each.css_class == "faint-line" for each in self.content.lines):
-            return "daily" if line.css_class == "faint-line" else "EWMA"
-        return line.name
 
 
 @dataclass(frozen=True)
@@ -130,7 +123,7 @@ class RecoveryChart:
     """
 
     recovery: Recovery
-    withheld: Sequence[tuple[float, float]]
+    withheld: Points
     size = (COLUMN_WIDTH, 54.0)
 
     def list_rows(self) -> Iterator[Sequence[object]]:
@@ -150,10 +143,10 @@ class RecoveryChart:
                 axes.plot(*line, c=BLUE, label=f" {twin}", zorder=3)
             else:
                 axes.plot(*line, c=SKY, lw=0.6, label="the other twins")
-        axes.axhline(recovery.limit, color=GREY, lw=0.7, ls="--", label="recovery threshold")
+        axes.axhline(recovery.limit, color=VERMILION, lw=0.7, ls="--", label="recovery threshold")
         axes.axvline(0, color="black", lw=0.7, ls=":", label="the change")
         for start, end in self.withheld:
-            axes.axvspan(start, end, color=ORANGE, alpha=0.2, lw=0, label="model withheld")
+            axes.axvspan(start, end, label="model withheld", **SHADE)
         y_label = textwrap.fill(f"Test {recovery.metric.title}", 28)
         axes.set(xlabel="days since the change", ylabel=y_label)
         axes.grid(axis="y")
@@ -161,20 +154,34 @@ class RecoveryChart:
 
 def convert_day(day: float, dated: bool) -> float | str:
     """Return a day for a table: a device day as it is, one of a real scanner as date and time."""
-    minutes = min(1439, round(day % 1 * 1440))
-    return f"{format_day(day, dated)} {minutes // 60:02d}:{minutes % 60:02d}" if dated else day
+    is_date = dated and FIRST_DAY < day < LAST_DAY
+    return f"{_convert_to_time(day):%Y-%m-%d %H:%M}" if is_date else day
 
 
-def label_dates(axes: Axes) -> None:
-    """Write dates at an x axis of days since 1970, whose limits are final."""
-    count = 1 + round(axes.figure.bbox.width / axes.figure.dpi)  # inches
-    ticks, years = list_day_ticks(Scale(*axes.get_xlim(), 0, 1), count, dated=True)
-    axes.set_xticks([day for day, _ in ticks], [label for _, label in ticks])
-    axes.set_xlabel(years)
-
-
-def mark_learning_start(axes: Axes, day: float | None) -> None:
-    """Draw a line at the device day on which the learning begins, unless it is the first."""
+def finish_day_axis(axes: Axes, learning_start: float | None, dated: bool) -> None:
+    """Mark the start of the learning on an x axis whose limits are final, or write its dates."""
     low, high = axes.get_xlim()
-    if day is not None and low < day < high:
-        axes.axvline(day, color="black", lw=0.7, ls=":", label="learning begins")
+    if learning_start and low < learning_start < high:
+        axes.axvline(learning_start, color="black", lw=0.7, ls=":", label="learning begins")
+    if not dated:
+        return
+    if low < FIRST_DAY or high > LAST_DAY:
+        axes.set_xlabel("days since 1970")
+        return
+    from matplotlib import dates
+
+    inches = round(axes.figure.bbox.width / axes.figure.dpi)
+    locator: Any = dates.AutoDateLocator(UTC, 2, inches + 2, interval_multiples=False)  # type: ignore[no-untyped-call]
+    formats = ["%Y", "%b", "%d %b", "%H:%M", "%H:%M", "%H:%M:%S"]
+    starts = ["", "%Y", "%d %b", "%d %b", "%H:%M", "%H:%M"]  # of a year, a month, a day ...
+    formatter: Any = dates.ConciseDateFormatter(locator, UTC, formats, zero_formats=starts)  # type: ignore[no-untyped-call]
+    first, last = _convert_to_time(low), _convert_to_time(high)
+    ticks = locator.tick_values(first, last)
+    shift = dates.date2num(EPOCH)  # type: ignore[no-untyped-call]  # users can change the epoch
+    axes.set_xticks(ticks - shift, formatter.format_ticks(ticks))
+    years = f"{first.year}" if first.year == last.year else f"{first.year} to {last.year}"
+    axes.set(xlim=(low, high), xlabel=years)
+
+
+def _convert_to_time(day: float) -> datetime:
+    return EPOCH + timedelta(seconds=round(86400 * day))

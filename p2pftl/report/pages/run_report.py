@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 
 from p2pftl import codes
@@ -14,6 +15,7 @@ from p2pftl.report.figures.figure import Figure
 from p2pftl.report.page import render_page
 from p2pftl.report.pages import performance, protocol, twins
 from p2pftl.report.pages.verdict import judge_run
+from p2pftl.report.scanner.run_section import build_scanner_sections, write_scanner_pages
 from p2pftl.results import privacy
 from p2pftl.results.evaluation.summary import MAX_SUBGROUPS
 from p2pftl.results.formatting import format_test_sets
@@ -25,10 +27,13 @@ SOURCE_FOLDER = "source"  # folder of the run of a source task
 MAX_FIRST_ROWS = 16  # a chart with a row for each of more twins does not fit the first screen
 
 
-def write_run_report(folder: Path) -> Path:
+def write_run_report(folder: Path, full_scanners: Collection[str] = ()) -> Path:
     """Write report.html of a run folder, and twins/<twin>.html for twins that have a device.
 
     Reads what `load_run` does and, if they exist, audit.json and the pictures in `previews`.
+
+    Args:
+        full_scanners: scanners whose pages get all their charts, or "all"
 
     Returns:
         The path of report.html.
@@ -38,6 +43,7 @@ def write_run_report(folder: Path) -> Path:
             written
     """
     run, target = load_run(folder), folder / REPORT_FILE
+    write_scanner_pages(run, full_scanners)
     try:
         write_atomically(target, render_run_report(run), mode=0o600)
     except OSError as error:
@@ -72,7 +78,7 @@ def render_run_report(run: RunRecord) -> str:
         run=run,
         verdict=judge_run(run, audit),
         audit=audit,
-        scanners=None,
+        scanners=build_scanner_sections(run),
         take_figure=take_figure,
         first_charts=["roc", *first],
         cloud_result=narrative.describe_cloud_result(run.summary, run.incident_spans),

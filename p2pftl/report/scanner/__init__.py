@@ -1,4 +1,4 @@
-"""HTML pages and CSV tables for the real scanners that `p2pftl twin watch` follows.
+"""The page of a scanner and the overview of several, for runs and for `p2pftl twin watch`.
 
-May import `report.pages`, `report.charts` and the packages below `report`.
+May import `report.figures`, `report.page` and the packages below `report`.
 """

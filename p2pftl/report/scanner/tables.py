@@ -1,98 +1,129 @@
-"""CSV tables of a folder of twins: phantoms, inserts, doses and incidents of all its scanners."""
+"""The tables of the page of a scanner, and of the overview of several."""
 
 from __future__ import annotations
 
-import csv
-import io
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
-from p2pftl.report.pages.twin_page import list_device_events
-from p2pftl.report.scanner.record import ScannerRecord, read_scan_policy
+from p2pftl.results.formatting import NO_VALUE, format_difference, format_metric
+from p2pftl.results.scanners.device_history import Phantom
+from p2pftl.results.scanners.record import ScannerRecord
+from p2pftl.results.table import Cell, Table
+from p2pftl.scanner.state.exam_doses import Quartiles, summarize_protocol_doses
 
-# time, then the cells after "scanner" and "time"
-Rows = Iterator[tuple[float, Sequence[object]]]
-# column -> value of a `qa` fact; the columns are valid macro names of QATrack+
-WATER_VALUES = {
-    "water_hu": "last.mean",
-    "noise_hu": "last.sd",
-    "uniformity_hu": "last.unif",
-    "air_hu": "last.air",
-    "ring_hu": "last.ring",
-    "mtf50_per_mm": "last.mtf50",
-    "nps_per_mm": "last.nps_f",
-    "baseline_water_hu": "baseline.mean",
-    "baseline_noise_hu": "baseline.sd",
-    "cusum_up": "cusum.up",
-    "cusum_down": "cusum.dn",
-    "ewma": "ewma",
+LAST_PHANTOMS, EARLIER_PROBLEMS = 5, 10
+MAX_EVENTS = 60
+# value of a phantom -> heading, decimals
+WATER_COLUMNS = {
+    "last.mean": ("water, HU", 1),
+    "last.sd": ("noise, HU", 2),
+    "last.unif": ("edge, HU", 1),
+    "last.air": ("air, HU", 0),
+    "last.ring": ("ring, HU", 2),
+    "last.mtf50": ("MTF50, 1/mm", 3),
 }
-FORMULA_STARTS = ("=", "+", "-", "@", "\t", "\r")
+STATUS_TONES = {"pass": "good", "warn": "warn", "fail": "bad"}
 
 
-def format_csv_table(name: str, scanners: Sequence[ScannerRecord]) -> str:
-    """Return the table `name` of `CSV_TABLES`, scanner by scanner and oldest row first."""
-    columns, list_rows = CSV_TABLES[name]
-    text = io.StringIO()
-    text.write("\ufeff")  # without it Excel does not read UTF-8
-    writer = csv.writer(text)
-    writer.writerow(("scanner", "time", *columns))
-    for scanner in scanners:
-        for t, cells in sorted(list_rows(scanner), key=lambda row: row[0]):
-            row = (scanner.name, scanner.calendar.format_time(t), *cells)
-            writer.writerow(map(_format_cell, row))
-    return text.getvalue()
+def build_overview_table(scanners: Sequence[ScannerRecord], link: Callable[[str], str]) -> Table:
+    """Return a row for each scanner; `link` gives the address of a page from the name."""
+    return tabulate([_describe_scanner(scanner, link(scanner.name)) for scanner in scanners])
 
 
-def _format_cell(value: object) -> object:
-    if isinstance(value, float):
-        return round(value, 4)
-    # a spreadsheet would run such a text as a formula
-    return f"'{value}" if isinstance(value, str) and value.startswith(FORMULA_STARTS) else value
+def tabulate(rows: Sequence[Mapping[str, object]]) -> Table:
+    """Make a table of rows that map headings to values, without the columns that are empty."""
+    headings = list(dict.fromkeys(key for row in rows for key in row))
+    headings = [key for key in headings if any(row.get(key) is not None for row in rows)]
+    return Table(headings, [[row.get(key) for key in headings] for row in rows])
 
 
-def _list_water_rows(scanner: ScannerRecord) -> Rows:
-    for label, scans in scanner.scans.items():
-        for scan in (scan for scan in scans if "inserts" not in scan.data):
-            values, limits = scan.data["values"], read_scan_policy(scan, scanner.policy).limits
-            measured = (values[key] for key in WATER_VALUES.values())
-            allowed = limits.mean_hu, 100 * limits.sd_share, limits.unif_hu
-            yield scan.t, (label, values["status"], values["reason"], *measured, *allowed)
+def build_protocol_table(scanner: ScannerRecord) -> Table:
+    """Return the last result of each protocol, with a link to its section."""
+    format_time = scanner.history.format_time
+    rows = [
+        (_show_status(scans[-1]), Cell(name, link=f"#protocol-{number}"), format_time(scans[-1].t))
+        for number, (name, scans) in enumerate(scanner.protocols.items(), 1)
+    ]
+    return Table(("result", "protocol", "last phantom"), rows)
 
 
-def _list_insert_rows(scanner: ScannerRecord) -> Rows:
-    for label, scans in scanner.scans.items():
-        for scan in scans:
-            for material, hu in scan.data.get("inserts", {}).items():
-                yield scan.t, (label, material, hu, *scan.data["ranges"].get(material, ("", "")))
+def build_phantom_table(scanner: ScannerRecord, scans: Sequence[Phantom]) -> Table:
+    """Return the last phantoms, earlier ones that did not pass, and the range of all."""
+    columns = {name: (f"{name}, HU", 1) for name in scans[-1].inserts} or WATER_COLUMNS
+    problems = [scan for scan in scans[:-LAST_PHANTOMS] if scan.problem]
+    rows: list[Sequence[object]] = []
+    for scan in reversed([*problems[-EARLIER_PROBLEMS:], *scans[-LAST_PHANTOMS:]]):
+        values = scan.inserts or scan.values
+        cells = (_format_value(values.get(key), digits) for key, (_, digits) in columns.items())
+        rows.append((scanner.history.format_time(scan.t), _show_status(scan), *cells, scan.problem))
+    if len(scans) > LAST_PHANTOMS:
+        measured = [scan.inserts or scan.values for scan in scans]
+        known = {key: [m[key] for m in measured if m.get(key) is not None] for key in columns}
+        for name, choose in (("lowest", min), ("highest", max)):
+            ends = (
+                Cell(_format_value(choose(known[key], default=None), digits), style="dim")
+                for key, (_, digits) in columns.items()
+            )
+            rows.append((Cell(f"{name} of {len(scans):,}", style="dim"), "", *ends, ""))
+    caption = f"The last {LAST_PHANTOMS} phantoms, and earlier ones that did not pass"
+    if len(problems) > EARLIER_PROBLEMS:
+        caption += f" ({EARLIER_PROBLEMS} of {len(problems):,})"
+    headings = ("phantom", "result", *(f">{title}" for title, _ in columns.values()), "")
+    return Table(headings, rows, f"{caption}." if problems else "")
 
 
-def _list_dose_rows(scanner: ScannerRecord) -> Rows:
-    for exam in scanner.exams:
-        dose = exam.dlp, exam.ctdi, exam.ctdi_phantom, "yes" if exam.estimated else "no"
-        yield exam.t, (exam.protocol, *dose, exam.exposures, "; ".join(exam.notes))
-
-
-def _list_incident_rows(scanner: ScannerRecord) -> Rows:
-    for t, kind, text in list_device_events(scanner.history):
-        yield t, (kind, text)
-
-
-# file -> its columns after "scanner" and "time", and the function that lists its rows
-CSV_TABLES: dict[str, tuple[Sequence[str], Callable[[ScannerRecord], Rows]]] = {
-    "phantoms.csv": (
+def build_dose_table(scanner: ScannerRecord) -> Table:
+    """Return median and quartiles of the doses of each protocol."""
+    rows = [
         (
-            *("protocol", "status", "reason", *WATER_VALUES),
-            *("limit_water_hu", "limit_noise_percent", "limit_uniformity_hu"),
-        ),
-        _list_water_rows,
-    ),
-    "inserts.csv": (("protocol", "material", "hu", "lowest_hu", "highest_hu"), _list_insert_rows),
-    "doses.csv": (
-        (
-            *("protocol", "dlp_mgy_cm", "ctdivol_mgy", "ctdi_phantom"),
-            *("lower_bound", "exposures", "notes"),
-        ),
-        _list_dose_rows,
-    ),
-    "incidents.csv": (("kind", "text"), _list_incident_rows),
-}
+            Cell(row.protocol, "lower bound" if row.estimated else ""),
+            row.n,
+            _show_quartiles(row.dlp, 0),
+            _show_quartiles(row.ctdi, 1),
+            row.ctdi_phantom,
+        )
+        for row in summarize_protocol_doses(scanner.shown_exams)
+    ]
+    return Table(("protocol", ">exams", "DLP, mGy cm", "CTDIvol, mGy", "CTDI phantom"), rows)
+
+
+def build_event_table(scanner: ScannerRecord) -> Table:
+    """Return what happened last: in order for a simulated scanner, newest first for a real one."""
+    history, events = scanner.history, scanner.history.list_events()
+    rows = [(history.format_time(t), kind, text) for t, kind, text in events[-MAX_EVENTS:]]
+    caption = f"The last {len(rows)} of {len(events):,}." if len(rows) < len(events) else ""
+    return Table(("when", "what", ""), rows[::-1] if history.dated else rows, caption)
+
+
+def _describe_scanner(scanner: ScannerRecord, link: str) -> dict[str, object]:
+    history, exams, protocol = scanner.history, scanner.patient_exams, scanner.water_protocol
+    last = max((scans[-1] for scans in history.phantoms.values()), key=lambda s: s.t, default=None)
+    water = history.phantoms[protocol][-1].values if protocol else None
+    health = [(value, part) for part, value in scanner.health.items() if value is not None]
+    return {
+        "scanner": Cell(scanner.name, link=link),
+        "state": Cell(scanner.lifecycle_label, style=scanner.tone),
+        "last phantom": last and history.format_time(last.t),
+        ">water, HU": water and format_difference(water["last.mean"], 1),
+        ">noise, HU": water and format_metric(water["last.sd"], 2),
+        "lowest health": Cell(f"{min(health)[0]:.2f}", min(health)[1]) if health else None,
+        ">quarantines": len(history.quarantines),
+        ">services": len(history.services),
+        "last service": history.format_time(history.services[-1][0]) if history.services else None,
+        ">tube life left, days": round(scanner.tube_life[1]) if scanner.tube_life else None,
+        "last exam": history.format_time(exams[-1].t) if exams else None,
+    }
+
+
+def _show_status(scan: Phantom) -> Cell:
+    return Cell(scan.status, style=f"pill {STATUS_TONES.get(scan.status, 'none')}")
+
+
+def _show_quartiles(values: Quartiles | None, digits: int) -> Cell | None:
+    if values is None:
+        return None
+    spread = f"({values.q1:,.{digits}f} to {values.q3:,.{digits}f})" if values.n > 1 else ""
+    return Cell(f"{values.median:,.{digits}f}", spread, "strong")
+
+
+def _format_value(value: float | None, digits: int) -> str:
+    return NO_VALUE if value is None else f"{value:z.{digits}f}"

@@ -1,74 +1,74 @@
 """The history of a scanner, collected from its device log and from events of its twin.
 
-The pages of the twins are drawn from it. Times are virtual seconds, negative before the start of
-the run. Device days count from the installation of the scanner. A real scanner has POSIX times, and
-its days count from 1970.
+Times are virtual seconds, negative before the start of the run, and device days count from the
+installation of the scanner. A real scanner has POSIX times, and its days count from 1970.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from p2pftl import events
-from p2pftl.events import Event
 from p2pftl.metrics import describe_model_flag
+from p2pftl.scanner.qa.charts import ChartPolicy
+from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
+from p2pftl.scanner.state.text_view import LogCalendar
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
-
-@dataclass(frozen=True, slots=True)
-class QaMeasurement:
-    """Measurements of one water phantom.
-
-    Attributes:
-        t: virtual seconds
-        mean: water value, HU
-        sd: noise, HU
-        uniformity: largest difference of edge and centre, HU
-        ring: ring index, HU
-        cusum_up: upper CUSUM of the water value
-        cusum_down: lower CUSUM of the water value
-        ewma: EWMA of ln(sd / baseline_sd)
-        baseline_sd: noise of the baseline, HU, None while it is unknown
-        status: such as "pass"
-        reason: what is wrong, "" if nothing is
-    """
-
-    t: float
-    mean: float
-    sd: float
-    uniformity: float
-    ring: float
-    cusum_up: float
-    cusum_down: float
-    ewma: float
-    baseline_sd: float | None
-    status: str
-    reason: str
+ONLY_PROTOCOL = "water phantom"  # of a log whose phantoms name none, as that of a simulation
+LIFECYCLE_LABELS = {
+    "commissioning": "being commissioned",
+    "baseline": "learning its baseline",
+    "active": "active",
+    "warn": "in doubt",
+    "quarantined": "quarantined",
+    "maintenance": "in maintenance",
+    "verifying": "being verified",
+    "offline": "offline",
+    "retired": "retired",
+}
+DEVICE_EVENT_TYPES = (
+    events.DeviceLogged,
+    events.StudiesArrived,
+    events.StudiesWithdrawn,
+    events.UpdateWithheld,
+    events.AdaptationRound,
+)
 
 
 @dataclass(frozen=True, slots=True)
-class TubeReading:
-    """State of the X-ray tube at the end of a day; None for unknown values.
-
-    Attributes:
-        t: virtual seconds
-        heat: highest heat of the day, share of the heat capacity
-        p10: 10th percentile of the remaining life, days
-        p50: median of the remaining life, days
-        p90: 90th percentile of the remaining life, days
-        output: output by the wear model, share of that of a new tube
-        measured_output: output computed from the noise of the phantoms, same unit
-    """
+class Phantom:
+    """One scan of a phantom, at the time `t`; `data` is that of its fact `qa` in the log."""
 
     t: float
-    heat: float | None
-    p10: float | None
-    p50: float | None
-    p90: float | None
-    output: float | None
-    measured_output: float | None
+    data: Mapping[str, Any]
+
+    @property
+    def values(self) -> Mapping[str, Any]:
+        """Path below `qa` in the state of a device -> value, such as "last.mean" -> HU."""
+        return self.data["values"]  # type: ignore[no-any-return]
+
+    @property
+    def inserts(self) -> dict[str, float]:
+        """Material -> HU, the lowest first; empty for a water phantom."""
+        return dict(sorted(self.data.get("inserts", {}).items(), key=lambda item: item[1]))
+
+    @property
+    def status(self) -> str:
+        return str(self.values["status"])
+
+    @property
+    def problem(self) -> str:
+        """Why it did not pass; "" if it did."""
+        return "" if self.status == "pass" else str(self.values["reason"])
+
+    def read_policy(self, default: QaPolicy) -> QaPolicy:
+        """Return the limits that it was judged by; `default` if its fact names none."""
+        if "limits" not in self.data:
+            return default
+        return QaPolicy(QaLimits(**self.data["limits"]), ChartPolicy(**self.data["charts"]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,53 +93,90 @@ class DeviceHistory:
     """The history of one scanner.
 
     Attributes:
-        day_s: length of a device day, virtual seconds
-        qa_measurements: phantoms, in order of time
-        tube_readings: state of the tube at the end of each day
-        lifecycle_changes: (virtual seconds, new state, reason)
-        services: (virtual seconds, description)
-        scripted_incidents: (virtual seconds, description)
-        model_flags: (virtual seconds, True if raised or False if cleared, reason)
+        day_s: length of a device day, s
+        dated: whether this is a real scanner, whose days are written as dates
+        phantoms: protocol -> its scans, oldest first
+        observed: path in the state of a device -> its last observed value
+        daily_values: (time, `observed` at that time) of each assessment of its health
+        lifecycle_changes: (time, new state, reason)
+        services: (time, description)
+        incidents: (time, description)
+        model_flags: (time, True if raised or False if cleared, reason)
         quarantines: start of the window -> quarantine
+        software_changed: when its present software followed another; None if never
         study_withdrawals: images that were removed or may be used again
         withheld_updates: rounds in which its twin sent no update
         adaptations: rounds in which only normalisation and head were trained
         entry_count: entries of the device log read so far
-        installed_at: virtual seconds
-        dated: whether this is a real scanner, whose days are written as dates
-        shown_days: first and last day to draw, None for all days lived
     """
 
     day_s: float = SECONDS_PER_DAY
-    qa_measurements: list[QaMeasurement] = field(default_factory=list)
-    tube_readings: list[TubeReading] = field(default_factory=list)
+    dated: bool = False
+    phantoms: dict[str, list[Phantom]] = field(default_factory=dict)
+    observed: dict[str, Any] = field(default_factory=dict)
+    daily_values: list[tuple[float, Mapping[str, Any]]] = field(default_factory=list)
     lifecycle_changes: list[tuple[float, str, str]] = field(default_factory=list)
     services: list[tuple[float, str]] = field(default_factory=list)
-    scripted_incidents: list[tuple[float, str]] = field(default_factory=list)
+    incidents: list[tuple[float, str]] = field(default_factory=list)
     model_flags: list[tuple[float, bool, str]] = field(default_factory=list)
     quarantines: dict[float, QuarantineWindow] = field(default_factory=dict)
+    software_changed: float | None = None
     study_arrivals: list[events.StudiesArrived] = field(default_factory=list)
     study_withdrawals: list[events.StudiesWithdrawn] = field(default_factory=list)
     withheld_updates: list[events.UpdateWithheld] = field(default_factory=list)
     adaptations: list[events.AdaptationRound] = field(default_factory=list)
     entry_count: int = 0
     installed_at: float = 0.0
-    dated: bool = False
-    shown_days: tuple[float, float] | None = None
-    _latest_values: dict[str, Any] = field(default_factory=dict)
 
-    def feed(self, event: Event) -> None:
-        """Add the next event of this device."""
-        _DEVICE_EVENT_HANDLERS[type(event)](self, event)
+    def feed(self, event: events.Event) -> None:
+        """Add the next event of this device; a restarted twin sends some of them again."""
+        withheld, adapted = self.withheld_updates, self.adaptations
+        match event:
+            case events.DeviceLogged():
+                for entry in event.entries:
+                    if entry["n"] >= self.entry_count:
+                        self.entry_count = entry["n"] + 1
+                        self.add_fact(entry["kind"], entry["t"], entry["data"])
+            case events.StudiesArrived():
+                self.study_arrivals.append(event)
+            case events.StudiesWithdrawn():
+                self.study_withdrawals.append(event)
+            case events.UpdateWithheld() if not withheld or event.round > withheld[-1].round:
+                withheld.append(event)
+            case events.AdaptationRound() if not adapted or event.round > adapted[-1].round:
+                adapted.append(event)
 
     def add_fact(self, kind: str, t: float, data: Mapping[str, Any]) -> None:
         """Add the next fact of the device log."""
-        if handler := _LOG_ENTRY_HANDLERS.get(kind):
-            handler(self, t, data)
+        match kind:
+            case "created":
+                self.installed_at = 0.0 if self.dated else t
+                self.lifecycle_changes.append((t, "commissioning", ""))
+            case "qa" if "last.t" in data["values"]:
+                protocol = data.get("protocol", ONLY_PROTOCOL)
+                self.phantoms.setdefault(protocol, []).append(Phantom(t, data))
+            case "observed":
+                self._add_observation(t, data["values"])
+            case "lifecycle":
+                self.lifecycle_changes.append((t, str(data["to"]), str(data["reason"])))
+            case "maintained":
+                self._add_service(t, data)
+            case "happened":
+                self.incidents.append((t, str(data["text"])))
+            case "quarantine":
+                since, reason = float(data["since"]), str(data["reason"])
+                detected = self.quarantines[since].detected_at if since in self.quarantines else t
+                self.quarantines[since] = QuarantineWindow(since, detected, data["until"], reason)
+            case "model_flag":
+                self.model_flags.append((t, bool(data["up"]), describe_model_flag(data)))
 
     def day(self, t: float) -> float:
-        """Convert virtual seconds to device days."""
+        """Convert a time to device days."""
         return (t - self.installed_at) / self.day_s
+
+    def format_time(self, t: float) -> str:
+        """Format a time as "day 12.5", or as "2004-01-19 12:31" for a real scanner."""
+        return LogCalendar(self.day_s, None if self.dated else self.installed_at).format_time(t)
 
     @property
     def learning_start(self) -> float:
@@ -149,116 +186,39 @@ class DeviceHistory:
     @property
     def days_lived(self) -> float:
         """Number of device days since the installation."""
-        return self.day(self.tube_readings[-1].t) + 1 if self.tube_readings else 0.0
+        return self.day(self.daily_values[-1][0]) + 1 if self.daily_values else 0.0
 
-    def _read_log_entries(self, event: events.DeviceLogged) -> None:
-        for entry in event.entries:
-            if entry["n"] < self.entry_count:
-                continue
-            self.entry_count = entry["n"] + 1
-            self.add_fact(entry["kind"], entry["t"], entry["data"])
+    def list_events(self) -> list[tuple[float, str, str]]:
+        """Return (time, kind, text) of what happened, oldest first and causes before effects."""
+        entries = [(t, "incident", text) for t, text in self.incidents]
+        entries += [(t, "service", text) for t, text in self.services]
+        entries += [
+            (t, "state", LIFECYCLE_LABELS.get(state, state) + (reason and f": {reason}"))
+            for t, state, reason in self.lifecycle_changes
+        ]
+        entries += [
+            (t, "flag", f"{'raised' if up else 'cleared'}: {text}")
+            for t, up, text in self.model_flags
+        ]
+        for window in self.quarantines.values():
+            end = "is open" if window.until is None else f"to {self.format_time(window.until)}"
+            text = f"window from {self.format_time(window.since)} {end}: {window.reason}"
+            entries.append((window.detected_at, "quarantine", text))
+        return sorted(entries, key=lambda entry: entry[0])
 
-    def _record_installation(self, t: float, data: Mapping[str, Any]) -> None:
-        self.installed_at = 0.0 if self.dated else t
-        self.lifecycle_changes.append((t, "commissioning", ""))
+    def _add_observation(self, t: float, values: Mapping[str, Any]) -> None:
+        before = self.observed.get("config.software")
+        self.observed |= values
+        self.observed["config.software"] = software = values.get("config.software") or before
+        if before and software != before:
+            self.software_changed = t
+        if "health.reason" in values:
+            self.daily_values.append((t, dict(self.observed)))
 
-    def _record_qa(self, t: float, data: Mapping[str, Any]) -> None:
-        values = data["values"]
-        if any(values.get(f"last.{name}") is None for name in ("mean", "sd", "unif", "ring")):
-            return
-        status = str(values.get("status", ""))
-        self.qa_measurements.append(
-            QaMeasurement(
-                t,
-                values["last.mean"],
-                values["last.sd"],
-                values["last.unif"],
-                values["last.ring"],
-                values.get("cusum.up", 0.0),
-                values.get("cusum.dn", 0.0),
-                values.get("ewma", 0.0),
-                values.get("baseline.sd"),
-                status,
-                "" if status == "pass" else str(values.get("reason", "")),
-            )
-        )
-
-    def _record_tube(self, t: float, data: Mapping[str, Any]) -> None:
-        self._latest_values |= data["values"]
-        if "health.reason" not in data["values"]:
-            return
-        values = self._latest_values
-        self.tube_readings.append(
-            TubeReading(
-                t,
-                values.get("tube.heat_peak"),
-                values.get("tube.rul_days.p10"),
-                values.get("tube.rul_days.p50"),
-                values.get("tube.rul_days.p90"),
-                values.get("tube.output"),
-                values.get("tube.output_hat"),
-            )
-        )
-
-    def _record_lifecycle(self, t: float, data: Mapping[str, Any]) -> None:
-        self.lifecycle_changes.append((t, str(data["to"]), str(data["reason"])))
-
-    def _record_maintenance(self, t: float, data: Mapping[str, Any]) -> None:
+    def _add_service(self, t: float, data: Mapping[str, Any]) -> None:
         by = f" by {data['by']}" if data.get("by") else ""
         hours = f", {data['downtime_h']:.0f} h" if data.get("downtime_h") else ""
         more = "".join(f", {data[key]}" for key in ("part", "note") if self.dated and data[key])
         self.services.append((t, f"{str(data['kind']).replace('_', ' ')}{by}{hours}{more}"))
         if data["kind"] == "tube_replace":
-            self._latest_values = {
-                name: value
-                for name, value in self._latest_values.items()
-                if not name.startswith("tube.")
-            }
-
-    def _record_incident(self, t: float, data: Mapping[str, Any]) -> None:
-        self.scripted_incidents.append((t, str(data["text"])))
-
-    def _record_quarantine(self, t: float, data: Mapping[str, Any]) -> None:
-        since = float(data["since"])
-        earlier = self.quarantines.get(since)
-        self.quarantines[since] = QuarantineWindow(
-            since, earlier.detected_at if earlier else t, data["until"], str(data["reason"])
-        )
-
-    def _record_model_flag(self, t: float, data: Mapping[str, Any]) -> None:
-        self.model_flags.append((t, bool(data["up"]), describe_model_flag(data)))
-
-    def _record_arrival(self, event: events.StudiesArrived) -> None:
-        self.study_arrivals.append(event)
-
-    def _record_withdrawal(self, event: events.StudiesWithdrawn) -> None:
-        self.study_withdrawals.append(event)
-
-    def _record_withheld_update(self, event: events.UpdateWithheld) -> None:
-        # a restarted twin sends some events again
-        if not self.withheld_updates or event.round > self.withheld_updates[-1].round:
-            self.withheld_updates.append(event)
-
-    def _record_adaptation(self, event: events.AdaptationRound) -> None:
-        if not self.adaptations or event.round > self.adaptations[-1].round:
-            self.adaptations.append(event)
-
-
-_LOG_ENTRY_HANDLERS: dict[str, Callable[[DeviceHistory, float, Mapping[str, Any]], None]] = {
-    "created": DeviceHistory._record_installation,
-    "qa": DeviceHistory._record_qa,
-    "observed": DeviceHistory._record_tube,
-    "lifecycle": DeviceHistory._record_lifecycle,
-    "maintained": DeviceHistory._record_maintenance,
-    "happened": DeviceHistory._record_incident,
-    "quarantine": DeviceHistory._record_quarantine,
-    "model_flag": DeviceHistory._record_model_flag,
-}
-_DEVICE_EVENT_HANDLERS: dict[type[Event], Callable[[DeviceHistory, Any], None]] = {
-    events.DeviceLogged: DeviceHistory._read_log_entries,
-    events.StudiesArrived: DeviceHistory._record_arrival,
-    events.StudiesWithdrawn: DeviceHistory._record_withdrawal,
-    events.UpdateWithheld: DeviceHistory._record_withheld_update,
-    events.AdaptationRound: DeviceHistory._record_adaptation,
-}
-DEVICE_EVENT_TYPES = tuple(_DEVICE_EVENT_HANDLERS)
+            self.observed |= {path: None for path in self.observed if path.startswith("tube.")}

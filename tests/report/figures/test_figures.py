@@ -35,14 +35,11 @@ OTHER_NAMES = {
     "test accuracy of each twin": "accuracy_by_twin",
     "Test accuracy: seeds": "accuracy_by_variant",
     "Mean test accuracy against bytes": "accuracy_by_bytes",
-    "Accuracy on the test patients": "recovery_ct-02",
     "topology": "topology",
     "timeline": "timeline",
     "bytes sent": "traffic",
     "label balance": "labels",
     "mean gain by receiver": "exchange_gains",
-    "life of state": "{}/life",
-    "life of": "scanners",
 }
 
 
@@ -120,7 +117,7 @@ def assert_every_chart_is_a_figure(page, figures, twin=""):
     """Each drawing of a page has a figure of the same title, or is one of OTHER_NAMES."""
     labels = {html.unescape(label) for label in re.findall(r'<svg[^>]* aria-label="([^"]*)', page)}
     assert len(labels) >= 1
-    assert page.count('role="img"') == page.count("aria-label="), "a drawing has no name"
+    assert page.count('role="img"') == page.count('"img" aria-label='), "a drawing has no name"
     titles = {figure.title.removeprefix(f"{twin}: ") for figure in figures.values()}
     titles |= {re.sub(r" \(\d+ kV.*", "", title) for title in titles}  # the protocol
     for label in labels:
@@ -144,11 +141,9 @@ def test_no_kind_of_drawing_was_added_without_a_figure():
     assert counts == {
         "comparison/output/charts.py": 3,  # curves, means, and the keys of the legend
         "report/charts/svg.py": 5,  # curves, twins, traffic, matrices, labels
-        "report/charts/control_charts.py": 2,  # control charts, lives of scanners
         "report/html.py": 1,  # make_svg itself
         "report/pages/exchange_gains_section.py": 1,
         "report/charts/run_diagrams.py": 2,  # topology, timeline
-        "report/pages/recovery_section.py": 1,
     }
 
 
@@ -207,10 +202,10 @@ def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
     device_run = recorded(tmp_path, sorted([planned, change, *rest], key=lambda event: event.t))
     figures = list_figures(device_run)
     assert_every_chart_is_a_figure(
-        run_report.write_run_report(device_run).read_text("utf-8"), figures
+        run_report.write_run_report(device_run, ["ct-02"]).read_text("utf-8"), figures
     )
     page = (device_run / "twins" / "ct-02.html").read_text("utf-8")
-    assert page.count('"chart-title"') >= 8
+    assert page.count("<svg") >= 8
     assert_every_chart_is_a_figure(page, figures, "ct-02")
     trust = [
         row for row in read_rows(figures["recovery_ct-02"], tmp_path) if row["series"] == "ct-02"
@@ -222,8 +217,10 @@ def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
     assert float(trust[-1]["value"]) == pytest.approx(last.metrics["accuracy"])
     assert_readable(figures["recovery_ct-02"])
     water = [row for row in read_rows(figures["ct-02/water"], tmp_path) if row["series"] == "value"]
-    measured = run_report.load_run(device_run).history.devices["ct-02"].qa_measurements
-    assert [float(row["value"]) for row in water] == pytest.approx([qa.mean for qa in measured])
+    measured = run_report.load_run(device_run).scanners[0].protocols["water phantom"]
+    assert [float(row["value"]) for row in water] == pytest.approx(
+        [qa.values["last.mean"] for qa in measured]
+    )
     assert "simulated scanner" in figures["ct-02/water"].note
     assert_readable(figures["ct-02/noise"])
 

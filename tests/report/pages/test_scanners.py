@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import re
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,16 +12,20 @@ import pytest
 from rich.console import Console
 
 from p2pftl import events
+from p2pftl.errors import UsageError
 from p2pftl.events import Event
 from p2pftl.report.pages import run_report
-from p2pftl.report.pages.twin_page import find_unrecalled_updates, format_rounds
+from p2pftl.report.scanner.learning import find_unrecalled_updates, format_rounds
+from p2pftl.report.scanner.run_section import MAX_CHARTS, write_scanner_pages
 from p2pftl.report.terminal.console_log import PlainDisplay
 from p2pftl.report.terminal.live import LiveDisplay
 from p2pftl.results import record
 from p2pftl.results.history import MergeWeight, build_history
+from p2pftl.results.run_record import load_run
 from p2pftl.results.run_state import RunState
 from p2pftl.results.scanners.device_history import DeviceHistory, QuarantineWindow
 from p2pftl.results.scanners.device_logs import DeviceLogWriter
+from p2pftl.scanner.state.text_view import load_twin_log
 from tests.report.devices import DAY_S, HISTORY, watched
 from tests.report.pages.test_run_report import sound
 from tests.report.staged import png, staged
@@ -261,17 +266,37 @@ def test_a_page_per_twin_lies_beside_a_light_report(run: Path) -> None:
         page = sound((run / "twins" / f"{name}.html").read_text(encoding="utf-8"))
         assert len(page) < 300_000
         assert "synthetic data" in page
-        for words in (
-            "Water, HU",
-            "CUSUM",
-            "EWMA",
-            "Uniformity",
-            "Ring index",
-            "Remaining tube life",
-            "Training images",
-            "../report.html",
-        ):
-            assert words in page
+        assert "../report.html" in page
+        assert f"--scanner {name}" in page
+
+
+def read_chart_titles(run: Path) -> dict[str, list[str]]:
+    pages = {file.stem: file.read_text("utf-8") for file in (run / "twins").glob("*.html")}
+    return {name: re.findall(r'<svg[^>]*aria-label="([^"]*)', page) for name, page in pages.items()}
+
+
+def test_few_charts_are_drawn_alarms_first_and_the_others_on_request(
+    run: Path, tmp_path: Path
+) -> None:
+    titles = read_chart_titles(run)
+    assert sum(map(len, titles.values())) == MAX_CHARTS
+    assert {"CT number of water", "Drift of water (CUSUM)", "Training images"} <= {*titles["ct-02"]}
+    copy = load_run(shutil.copytree(run, tmp_path / "run"))
+    write_scanner_pages(copy, ["ct-03"])
+    titles = read_chart_titles(copy.folder)
+    assert {"Uniformity", "Ring index", "Remaining tube life"} <= {*titles["ct-03"]}
+    assert "CT number of water" in titles["ct-02"]
+    assert "--scanner" not in (copy.folder / "twins" / "ct-03.html").read_text("utf-8")
+    with pytest.raises(UsageError, match="E613"):
+        write_scanner_pages(copy, ["ct-3"])
+
+
+def test_health_is_that_of_the_last_day_not_of_the_last_change_of_state(run: Path) -> None:
+    results = load_run(run)
+    scanner = next(each for each in results.scanners if each.name == "ct-03")
+    last_day = load_twin_log(run, "ct-03").state.get("health.noise")
+    assert scanner.health["noise"] == last_day
+    assert results.state.fleet.scanners["ct-03"].health["noise"] != last_day
 
 
 def test_the_page_of_a_drifting_scanner_tells_its_story(run: Path) -> None:
@@ -281,11 +306,10 @@ def test_the_page_of_a_drifting_scanner_tells_its_story(run: Path) -> None:
         "hu drift: rate 0.5",
         "HU above baseline, confirmed",
         "water cal by service",
-        "images left out",
+        "4 left out",
         "h = 6",
     ):
         assert words in page
-    assert 'class="alarm"' in page
     assert page.count("data:image/png;base64,") == 3, "its own slices, and those of incidents only"
     quiet = (run / "twins" / "ct-03.html").read_text(encoding="utf-8")
     assert "was never quarantined" in quiet
@@ -296,10 +320,11 @@ def test_days_count_from_the_installation(stream: list[Event]) -> None:
     device = build_history((0.0, event) for event in stream).devices["ct-02"]
     assert device.learning_start == HISTORY
     assert device.day(10 * DAY_S) == HISTORY + 10
-    assert [
-        device.day(t) for t, text in device.scripted_incidents if text.startswith("hu drift")
-    ] == [HISTORY + 35]
-    assert len(device.qa_measurements) == len({one.t for one in device.qa_measurements})
+    assert [device.day(t) for t, text in device.incidents if text.startswith("hu drift")] == [
+        HISTORY + 35
+    ]
+    (phantoms,) = device.phantoms.values()
+    assert len(phantoms) == len({one.t for one in phantoms})
 
 
 def test_entries_told_again_by_a_revived_twin_count_once(stream: list[Event]) -> None:
@@ -330,7 +355,9 @@ def test_a_tubes_highest_heat_is_drawn_where_a_log_notes_it() -> None:
             "hash": "",
         }
         device.feed(events.DeviceLogged(t=float(day), twin="a", entries=(entry,)))
-    assert [one.heat for one in device.tube_readings] == pytest.approx([0.5, 0.6, 0.7])
+    assert [values["tube.heat_peak"] for _, values in device.daily_values] == pytest.approx(
+        [0.5, 0.6, 0.7]
+    )
 
 
 def test_only_merges_inside_the_window_cannot_be_recalled() -> None:

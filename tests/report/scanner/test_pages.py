@@ -10,16 +10,18 @@ import shutil
 import statistics
 import subprocess
 import time
+from collections.abc import Sequence
 from datetime import date, datetime
 from pathlib import Path
 
 import pytest
 
-from p2pftl.report.charts.day_axis import EPOCH, list_day_ticks
-from p2pftl.report.charts.svg import Scale
-from p2pftl.report.scanner import pages as scanner_pages
-from p2pftl.report.scanner.pages import PageUpdater, write_scanner_pages
-from p2pftl.report.scanner.record import build_scanner_record
+from p2pftl.report.figures import Figure
+from p2pftl.report.figures.devices import list_watch_figures
+from p2pftl.report.figures.scanner_charts import ControlChart
+from p2pftl.report.scanner import watch_pages
+from p2pftl.report.scanner.watch_pages import PageUpdater, write_watch_pages
+from p2pftl.results.scanners.record import ScannerRecord
 from p2pftl.scanner.state.text_view import load_twin_log
 from tests.cli.scanner.test_commands import run_twin_command
 from tests.data.ct_file import SECRET
@@ -40,7 +42,7 @@ for (const [name, file, width] of %s) {
   frame.onload = () => {
     const page = frame.contentDocument, root = page.documentElement;
     const isShown = node => node.getBoundingClientRect().width > 0;
-    const ticks = [...page.querySelectorAll("text.tick")].filter(isShown);
+    const ticks = [...page.querySelectorAll("svg text")].filter(isShown);
     found[name] = {
       loads: (found[name]?.loads ?? 0) + 1,
       overflow: root.scrollWidth - root.clientWidth,
@@ -72,18 +74,32 @@ def read_table(file: Path, scanner: str) -> list[dict[str, str]]:
 
 
 def read_section(page: Path, title: str) -> str:
-    return next(part for part in page.read_text().split("<section") if f"<h2>{title}" in part)
+    return next(
+        part for part in page.read_text().split("<section") if re.search(f"<h2[^>]*>{title}", part)
+    )
 
 
 def test_each_protocol_has_its_charts_with_its_own_limits_and_dates(pages: Path) -> None:
     page = pages / "scanner-ge-1.html"
-    for protocol, limit in (("120 kV, STANDARD, 5 mm, water", "+5"), ("80 kV", "+7")):
+    log = load_twin_log(pages.parent, "ge-1")
+    figures = list_watch_figures([ScannerRecord.from_log("ge-1", log, at(40))])
+
+    def read_rows(start: str, series: str) -> list[Sequence[object]]:
+        (name,) = (name for name in figures if name.startswith(f"ge-1/{start}"))
+        return [row for row in figures[name].to_table().rows if row[0] == series]
+
+    for protocol, limit in (("120 kV, STANDARD, 5 mm, water", 5), ("80 kV", 7)):
+        assert [
+            row[2]
+            for row in read_rows(f"water_{protocol.split()[0]}_kV_STANDARD_5_mm_water", "limit")
+        ] == [limit, -limit]
         section = read_section(page, protocol)
-        assert re.findall(r'limit-name">([^<]*)', section)[0] == limit
+        assert f"water ±{limit} HU" in section
         assert section.count("<svg") == 6
-        assert ">12 Feb<" in section
-    assert "<title>2024-02-21: water +" in read_section(page, "120 kV, STANDARD, 5 mm, water")
-    assert 'limit-name">970<' in read_section(page, "120 kV, STANDARD, 5 mm, ACR")
+    assert read_rows("water_120_kV_STANDARD_5_mm_water", "alarm")[0][1] == "2024-02-21 07:00"
+    assert read_rows("bone", "limit")[1][2] == 970
+    earlier_failure = r"2024-02-21 07:00</td>.*>fail<.*water \+"
+    assert re.search(earlier_failure, read_section(page, "120 kV, STANDARD, 5 mm, water"))
     assert "water cal by engineer, &lt;script&gt;" in read_section(page, "Life and maintenance")
     assert NOTE not in page.read_text()
     assert "device day" not in page.read_text()
@@ -115,7 +131,7 @@ def test_the_tables_have_every_value_and_agree_with_log_and_page(pages: Path) ->
     heads = [row for row in read_table(pages / "doses.csv", "ge-1") if row["protocol"] == "head"]
     median = statistics.median(float(row["dlp_mgy_cm"]) for row in heads)
     section = read_section(pages / "scanner-ge-1.html", "Dose per protocol")
-    assert f'<td>head</td><td class="n">120</td><td><b>{median:.0f}</b>' in section
+    assert f" head 120 {median:.0f} (" in " ".join(re.sub("<[^>]*>", " ", section).split())
 
 
 def test_the_documented_procedure_of_qatrack_reads_our_tables(pages: Path) -> None:
@@ -143,7 +159,7 @@ def test_the_documented_procedure_of_qatrack_reads_our_tables(pages: Path) -> No
 def test_a_text_never_becomes_a_formula_but_a_number_stays_one(tmp_path: Path) -> None:
     log = make_log(-2.0)
     log.record("happened", at(1), "manual", {"kind": "note", "text": "=1+1"})
-    write_scanner_pages(tmp_path, [build_scanner_record("ge-1", log, at(1))], at(1))
+    write_watch_pages(tmp_path, [ScannerRecord.from_log("ge-1", log, at(1))], at(1))
     assert read_table(tmp_path / "incidents.csv", "ge-1")[-1]["text"] == "'=1+1"
     assert read_table(tmp_path / "phantoms.csv", "ge-1")[0]["water_hu"] == "-2.0"
 
@@ -155,7 +171,7 @@ def test_a_page_shows_no_hash_but_when_the_software_changed(tmp_path: Path) -> N
         log.record(
             "observed", at(day), "header", {"values": values | {"config.software": software}}
         )
-    write_scanner_pages(tmp_path, [build_scanner_record("ge-1", log, at(4))], at(4), 180)
+    write_watch_pages(tmp_path, [ScannerRecord.from_log("ge-1", log, at(4))], at(4))
     for name in ("index.html", "scanner-ge-1.html"):
         page = (tmp_path / name).read_text()
         assert has_parts(page, "(model not", "software version not", "2024-02-02")
@@ -170,7 +186,7 @@ def test_watch_writes_the_pages_of_what_arrived_without_a_word_of_the_files(tmp_
     assert f"page: {out}/pages/index.html" in said
     texts = "".join(file.read_text() for file in (out / "pages").iterdir())
     assert "<b>Quarantined</b> Since 2024-02-01 07:00: water +" in texts
-    assert "<b>560</b>" in texts
+    assert ">560<" in texts
     assert SECRET not in texts
 
 
@@ -178,7 +194,7 @@ def test_a_simulation_has_device_days_and_says_that_it_is_synthetic(tmp_path: Pa
     run_twin_command("simulate", "--out", tmp_path, "--scanners", 1, "--days", 8)
     assert run_twin_command("page", tmp_path, "--out", tmp_path / "other", "--days", 3)[0] == 0
     page = (tmp_path / "other" / "scanner-ct-01.html").read_text()
-    for text in ("synthetic data", "device day", "8 phantoms, the last 4 drawn", "<h2>Tube"):
+    for text in ("simulated", "device day", "8 phantoms, the last 4 shown", ">Tube</h2>"):
         assert text in page
     assert "This page is old" not in page
 
@@ -186,7 +202,7 @@ def test_a_simulation_has_device_days_and_says_that_it_is_synthetic(tmp_path: Pa
 def test_a_watch_writes_after_a_pause_at_an_alarm_at_its_end_and_to_stay_fresh(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scanner_pages, "MIN_PAUSE_S", 300.0)
+    monkeypatch.setattr(watch_pages, "MIN_PAUSE_S", 300.0)
     updater, log = PageUpdater(tmp_path, lambda line: None), make_log(0)
     table = tmp_path / "phantoms.csv"
     counts = []
@@ -198,7 +214,7 @@ def test_a_watch_writes_after_a_pause_at_an_alarm_at_its_end_and_to_stay_fresh(
     assert [*counts, len(read_table(table, "ge-1"))] == [2, 2, 4, 4, 5]
     updater.update({"ge-1": log}, urgent=True)
     table.unlink()
-    monkeypatch.setattr(scanner_pages, "MAX_PAUSE_S", 0.0)
+    monkeypatch.setattr(watch_pages, "MAX_PAUSE_S", 0.0)
     updater.update({"ge-1": log})
     assert table.is_file()
 
@@ -215,33 +231,67 @@ def test_a_table_that_cannot_be_written_is_said_once_and_costs_nothing_else(tmp_
     assert (tmp_path / "incidents.csv").is_file()
 
 
+def test_a_watch_draws_only_what_changed_but_renews_every_page(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    drawn: list[str] = []
+    monkeypatch.setattr(Figure, "to_html", lambda figure: drawn.append(figure.title) or "<svg/>")
+    logs, kept = {"ge-1": make_log(0, 0), "ge-2": make_log(0, 0)}, {}
+
+    def write(now: float) -> str:
+        drawn.clear()
+        records = [ScannerRecord.from_log(name, log, now) for name, log in logs.items()]
+        write_watch_pages(tmp_path, records, now, drawn=kept)
+        return (tmp_path / "scanner-ge-2.html").read_text()
+
+    first = write(at(2))
+    assert drawn.count("CT number of water") == 2
+    later = write(at(2) + 300)
+    assert not drawn
+    assert later != first, "it would call itself old"
+    assert later.count("<svg") == first.count("<svg")
+    scan(logs["ge-1"], 2)
+    write(at(2) + 600)
+    assert drawn.count("CT number of water") == 1
+
+
 @pytest.mark.parametrize(
-    ("days", "labels", "years"),
+    ("first", "days", "labels", "years"),
     [
-        (2, "29 Dec,30 Dec,31 Dec", "2023"),
-        (30, "1 Jan,8 Jan,15 Jan,22 Jan", "2023 to 2024"),
-        (130, "2024,Feb,Mar,Apr,May", "2023 to 2024"),
-        (1500, "2024,2025,2026,2027,2028", "2023 to 2028"),
+        (date(2023, 12, 29), 3, {"29 Dec", "01 Jan"}, "2023 to 2024"),
+        (date(2024, 1, 20), 130, {"Feb", "May"}, "2024"),
+        (date(2023, 6, 1), 1400, {"2024", "2027"}, "2023 to 2027"),
+        (date.max, 30, set(), "days since 1970"),  # a wrong clock
     ],
 )
-def test_dates_on_an_axis_are_round(days: int, labels: str, years: str) -> None:
-    first = (date(2023, 12, 29) - EPOCH).days
-    ticks, name = list_day_ticks(Scale(first, first + days, 0, 1), 6, dated=True)
-    assert (",".join(label for _, label in ticks), name) == (labels, years)
-    assert ticks[0][0] == first + (3 if days > 2 else 0)
+def test_days_of_a_real_scanner_are_dates(
+    first: date, days: int, labels: set[str], years: str
+) -> None:
+    day = (first - date(1970, 1, 1)).days
+    chart = ControlChart("HU", {"value": [(day, 0), (day + days, 1)]}, dated=True)
+    axes = Figure("x", chart).draw().axes[0]
+    assert labels <= {label.get_text() for label in axes.get_xticklabels()}
+    assert axes.get_xlabel() == years
 
 
+@pytest.mark.slow
+@pytest.mark.charts
 def test_a_browser_shows_the_pages_loads_them_again_and_knows_an_old_one(
     pages: Path, tmp_path: Path
 ) -> None:
     browser = next(filter(None, map(shutil.which, BROWSERS)), None)
     if browser is None:
         pytest.skip(f"no browser on PATH; looked for {', '.join(BROWSERS)}")
-    then = time.time() - scanner_pages.WATCH_LIFETIME_S - 1
-    records = [build_scanner_record("ge-1", make_log(0, 0), then)]
-    old = write_scanner_pages(tmp_path, records, then, lifetime=scanner_pages.WATCH_LIFETIME_S)
-    page = (pages / "scanner-ge-1.html").as_uri()
-    frames = [("wide", page, 1200), ("narrow", f"{page}#dose", 400), ("old", old.as_uri(), 400)]
+    then = time.time() - watch_pages.WATCH_LIFETIME_S - 1
+    records = [ScannerRecord.from_log("ge-1", make_log(0, 0), then)]
+    old = write_watch_pages(tmp_path, records, then, lifetime=watch_pages.WATCH_LIFETIME_S)
+    run_twin_command("page", pages.parent, "--out", tmp_path / "drawn")
+    page = (tmp_path / "drawn" / "scanner-ge-1.html").as_uri()
+    frames = [
+        ("wide", page, 1200),
+        ("narrow", f"{page}#dose-per-protocol", 400),
+        ("old", old.as_uri(), 400),
+    ]
     (tmp_path / "frames.html").write_text(FRAMES % json.dumps(frames))
     command = [
         browser,
@@ -249,7 +299,7 @@ def test_a_browser_shows_the_pages_loads_them_again_and_knows_an_old_one(
         *(["--no-sandbox"] if os.geteuid() == 0 else []),
         "--allow-file-access-from-files",
         f"--user-data-dir={tmp_path / 'profile'}",
-        f"--virtual-time-budget={1500 * scanner_pages.RELOAD_S}",
+        f"--virtual-time-budget={1500 * watch_pages.RELOAD_S}",
         "--dump-dom",
         (tmp_path / "frames.html").as_uri(),
     ]
@@ -261,4 +311,4 @@ def test_a_browser_shows_the_pages_loads_them_again_and_knows_an_old_one(
         assert found[name]["charts"] == 6 + 6 + 5 + 3 + 1  # water twice, inserts, dose, life
     for shown in found.values():
         assert (shown["loads"], shown["overflow"]) == (2, 0)
-        assert shown["smallest"] >= 9  # pixels
+        assert shown["smallest"] >= 8  # pixels

@@ -13,7 +13,7 @@ import pytest
 from pydicom import dcmread
 
 from p2pftl.errors import CheckpointError, UsageError
-from p2pftl.report.scanner.record import build_scanner_record
+from p2pftl.results.scanners.record import ScannerRecord
 from p2pftl.rng import make_generator
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 from p2pftl.scanner.monitor.ingest import DicomIngest
@@ -385,5 +385,5 @@ def test_the_history_has_no_empty_line_for_values_that_are_missing() -> None:
 def test_the_pages_do_not_count_a_phantom_as_an_exam(tmp_path: Path) -> None:
     took(tmp_path, phantom(tmp_path / "in", 0), at(0.3))
     log = load_device_log(tmp_path / f"siemens-1{DEVICE_LOG_SUFFIX}")
-    scanner = build_scanner_record("siemens-1", log, at(0.3))
+    scanner = ScannerRecord.from_log("siemens-1", log, at(0.3))
     assert (len(scanner.exams), scanner.patient_exams) == (1, [])

@@ -10,23 +10,27 @@ import base64
 import hashlib
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
+from urllib.parse import quote
 
 from p2pftl import codes
 from p2pftl.atomic_write import make_private_folder, write_atomically
 from p2pftl.errors import UsageError
-from p2pftl.report.html import make_tag
-from p2pftl.report.page import CONTENT_SECURITY_POLICY
-from p2pftl.report.pages.sections import render_html_page
-from p2pftl.report.scanner import overview
-from p2pftl.report.scanner.overview import OVERVIEW_FILE, format_page_title, get_page_file
-from p2pftl.report.scanner.record import ScannerRecord, build_scanner_record
-from p2pftl.report.scanner.tables import CSV_TABLES, format_csv_table
+from p2pftl.report.figures.devices import build_states_figure, list_page_figures
+from p2pftl.report.figures.figure import Figure
+from p2pftl.report.page import CONTENT_SECURITY_POLICY, render_page
+from p2pftl.report.scanner.content import Overview, render_scanner_page
+from p2pftl.report.scanner.csv_tables import CSV_TABLES, format_csv_table
+from p2pftl.report.scanner.tables import build_overview_table
+from p2pftl.results.formatting import format_count
+from p2pftl.results.scanners.record import ScannerRecord
 from p2pftl.scanner.state.log import DeviceLog
 
 PAGES_FOLDER = "pages"
-CHART_DAYS = 180
+OVERVIEW_FILE = "index.html"
+TONES = ("bad", "warn", "none", "good")  # the most urgent first
 RELOAD_S = 30
 MIN_PAUSE_S, MAX_PAUSE_S = 5.0, 300.0  # between two writes of a watch
 MAX_WRITING_SHARE = 0.05  # of a watch's time, however long its logs are
@@ -38,38 +42,53 @@ PAGE_SCRIPT = (
 )
 
 
-def write_scanner_pages(
+@dataclass(frozen=True)
+class Watch:
+    """When pages are written, as text, and when they become old: POSIX seconds, None for never."""
+
+    updated: str
+    old_after: float | None
+    reload_s = RELOAD_S
+    script = PAGE_SCRIPT
+    tables = tuple(CSV_TABLES)
+
+    @property
+    def policy(self) -> str:
+        """The content security policy, which allows this one script."""
+        digest = base64.b64encode(hashlib.sha256(PAGE_SCRIPT.encode()).digest()).decode()
+        return f"{CONTENT_SECURITY_POLICY}; script-src 'sha256-{digest}'"
+
+
+class _KeptFigure(Figure):
+    """A figure that is drawn only once."""
+
+    @cached_property
+    def _html(self) -> str:
+        return super().to_html()
+
+    def to_html(self) -> str:
+        return self._html
+
+
+def write_watch_pages(
     folder: Path,
     scanners: Sequence[ScannerRecord],
     now: float,
-    days: int = CHART_DAYS,
     lifetime: float = DAILY_LIFETIME_S,
+    drawn: dict[object, Figure] | None = None,
 ) -> Path:
     """Write the overview, a page for each scanner and the CSV tables; return the overview's path.
 
     Args:
         folder: folder to write to, created if missing
         now: present time, POSIX seconds
-        days: days that the charts reach back
         lifetime: seconds after which the pages of real scanners say that they are old
+        drawn: keeps the figures from call to call; only those whose numbers changed are drawn anew
 
     Raises:
         UsageError: E510 if a file cannot be written; all others are written first
     """
-    updated = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(now))
-    is_simulation = bool(scanners) and not any(scanner.history.dated for scanner in scanners)
-    wrap = partial(_wrap_page, old_after=None if is_simulation else now + lifetime)
-    files = {
-        get_page_file(scanner.name): wrap(
-            format_page_title(scanner.name, [scanner]),
-            overview.render_scanner_page(scanner, updated, days),
-        )
-        for scanner in scanners
-    }
-    files[OVERVIEW_FILE] = wrap(
-        format_page_title("CT scanners", scanners),
-        overview.render_overview(scanners, updated),
-    )
+    files = _render_pages(scanners, now, lifetime, {} if drawn is None else drawn)
     files |= {name: format_csv_table(name, scanners) for name in CSV_TABLES}
     problems = []
     for name, text in files.items():
@@ -84,24 +103,54 @@ def write_scanner_pages(
     return folder / OVERVIEW_FILE
 
 
-def _wrap_page(title: str, body: str, old_after: float | None) -> str:
-    if old_after is None:
-        return render_html_page(title, body)
-    warning = make_tag(
-        "p",
-        "<b>This page is old.</b> Is <code>p2pftl twin watch</code> still running?",
-        id="old",
-        class_="status warn",
-        hidden="",
-        data_after=round(1000 * old_after),
+def _render_pages(
+    scanners: Sequence[ScannerRecord], now: float, lifetime: float, drawn: dict[object, Figure]
+) -> dict[str, str]:
+    """Return the name of each file -> its page."""
+
+    def keep(key: object, figure: Figure) -> Figure:
+        new = _KeptFigure(figure.title, figure.chart)
+        if drawn.get(key) != new:
+            drawn[key] = new
+        return drawn[key]
+
+    scanners = sorted(scanners, key=lambda scanner: TONES.index(scanner.tone))
+    real = [scanner for scanner in scanners if scanner.history.dated]
+    simulated = [scanner for scanner in scanners if not scanner.history.dated]
+    updated = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(now))
+    watch = Watch(updated, None if simulated and not real else now + lifetime)
+    pages = {}
+    for scanner in scanners:
+        name, title = scanner.name, _format_title(scanner.name, [scanner])
+        figures = {key: keep((name, key), new) for key, new in list_page_figures(scanner).items()}
+        page = render_scanner_page(scanner, title, figures, watch=watch, policy=watch.policy)
+        pages[_get_page_file(name)] = page
+    groups = enumerate((real, simulated))  # each has a calendar of its own
+    timelines = [keep(index, build_states_figure(group)) for index, group in groups if group]
+    pages[OVERVIEW_FILE] = render_page(
+        "scanner/index.html",
+        _format_title("CT scanners", scanners),
+        scanners=scanners,
+        overview=Overview(timelines, build_overview_table(scanners, _get_link)),
+        link=_get_link,
+        watch=watch,
+        policy=watch.policy,
     )
-    digest = base64.b64encode(hashlib.sha256(PAGE_SCRIPT.encode()).digest()).decode()
-    return render_html_page(
-        title,
-        warning + make_tag("script", PAGE_SCRIPT) + body,
-        make_tag("noscript", make_tag("meta", http_equiv="refresh", content=RELOAD_S)),
-        f"{CONTENT_SECURITY_POLICY}; script-src 'sha256-{digest}'",
-    )
+    return pages
+
+
+def _get_page_file(name: str) -> str:
+    return f"scanner-{name}.html"
+
+
+def _get_link(name: str) -> str:
+    return quote(_get_page_file(name))
+
+
+def _format_title(name: str, scanners: Sequence[ScannerRecord]) -> str:
+    """Return the text for the tab of the browser, which begins with the number of open alarms."""
+    count = sum(len(scanner.alarms) for scanner in scanners)
+    return f"({format_count(count, 'alarm')}) {name}" if count else name
 
 
 class PageUpdater:
@@ -121,6 +170,7 @@ class PageUpdater:
         self._unwritten: Mapping[str, DeviceLog] | None = None
         self._written, self._pause = float("-inf"), MIN_PAUSE_S
         self._last_line = ""
+        self._drawn: dict[object, Figure] = {}
 
     def update(self, logs: Mapping[str, DeviceLog], *, urgent: bool = False) -> None:
         """Write the pages if the logs have changed or the pages are ageing; at once if `urgent`."""
@@ -142,8 +192,8 @@ class PageUpdater:
         self._unwritten = None
         now, lifetime = time.time(), self._lifetime
         try:
-            scanners = [build_scanner_record(name, logs[name], now) for name in sorted(logs)]
-            line = f"page: {write_scanner_pages(self._folder, scanners, now, lifetime=lifetime)}"
+            scanners = [ScannerRecord.from_log(name, logs[name], now) for name in sorted(logs)]
+            line = f"page: {write_watch_pages(self._folder, scanners, now, lifetime, self._drawn)}"
         except UsageError as problem:
             line = f"pages not updated: {problem}"
         except Exception as failure:  # alarms matter more than pages
