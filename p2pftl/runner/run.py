@@ -18,11 +18,11 @@ from operator import call
 from pathlib import Path
 from typing import Any
 
-from p2pftl import __version__, codes
+from p2pftl import __version__
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.data.cache import workers
 from p2pftl.data.cache.progress import watch_progress
-from p2pftl.errors import P2pftlError, UsageError
+from p2pftl.errors import P2pftlError
 from p2pftl.events import Event, RoundDone, RunPlanned, SinkPolicy
 from p2pftl.protocol.security.key_files import open_key_folder
 from p2pftl.report.narrative import describe_rates, describe_site_scores
@@ -591,33 +591,21 @@ def show_topology(
         seed: seed of a random topology, None for that of the scenario
         audit: also print the rank audit of so many rounds
     """
-    from p2pftl.report.topology import drawing
+    from p2pftl.report.topology.text import render_terminal
     from p2pftl.results.secure_aggregation import describe_topology_audit
     from p2pftl.scenario.rank_audit import audit_topology
     from p2pftl.scenario.topology_file import read_topology
 
     topology, link = read_topology(path, seed)
-    print_text(drawing.render_terminal(topology, round))
+    print_text(render_terminal(topology, round))
     for note in topology.notes:
         print_text(f"note {note}")
     for line in describe_topology_audit(*audit_topology(topology, audit)) if audit else ():
         print_text(line)
     if out is not None:
-        vector = out.suffix.lower() == ".svg"
-        picture = (
-            drawing.render_svg(topology, round, link=link).encode()
-            if vector
-            else drawing.render_png(topology, round, link=link)
-        )
-        try:
-            out.write_bytes(picture)
-        except OSError as error:
-            raise UsageError(
-                codes.FILE_NOT_ACCESSIBLE,
-                f"cannot be written (errno {error.errno})",
-                where=str(out),
-            ) from error
-        print_text(f"picture {out}")
+        from p2pftl.report.topology.chart import build_topology_figure
+
+        print_text(f"picture {build_topology_figure(topology, round, link).save(out)}")
     return DONE
 
 

@@ -1,4 +1,4 @@
-"""Draw a topology as text, SVG or PNG.
+"""Draw a topology as text or as a figure.
 
-May import `world`.
+May import `report.figures` and `world`.
 """

@@ -1,78 +1,35 @@
-"""Draw a topology as terminal text, SVG or PNG."""
+"""Draw a topology as text for the terminal."""
 
 from __future__ import annotations
 
-import io
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from html import escape
-from itertools import pairwise, takewhile
+from itertools import takewhile
 
-from PIL import Image, ImageDraw, ImageFont
-
-from p2pftl.report.topology.scene import (
-    BACKGROUND,
-    HEIGHT,
-    WIDTH,
-    Box,
-    Label,
-    Line,
-    Shape,
-    compose_picture,
-    format_heading,
-    shorten_name,
-)
 from p2pftl.terminal_text import format_count
 from p2pftl.world.layout import Point, compute_positions
-from p2pftl.world.links import Link
 from p2pftl.world.topology import Topology
-
-__all__ = ["compute_positions", "render_png", "render_svg", "render_terminal"]
 
 COLUMNS, ROWS = 78, 25
 MAX_DRAWN_TWINS = 40
-_DASH = (7.0, 5.0)
-_SUPERSAMPLING = 3
 _BRAILLE_BITS = ((0x01, 0x02, 0x04, 0x40), (0x08, 0x10, 0x20, 0x80))
 
 
-def render_svg(
-    topology: Topology,
-    round: int = 0,
-    link: Link | None = None,
-) -> str:
-    """Return an SVG of the graph of `round`; links are coloured by latency, with values on hover.
-
-    Args:
-        link: the scenario's link, for links without values of their own
-    """
-    marks = compose_picture(topology, round, link)
-    head = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}"'
-        f' height="{HEIGHT}" font-family="system-ui, Segoe UI, Helvetica, Arial, sans-serif"'
-        ' role="img">'
-    )
-    ground = f'<rect width="{WIDTH}" height="{HEIGHT}" fill="{BACKGROUND}"/>'
-    return "\n".join([head, ground, *map(_format_svg_element, marks), "</svg>", ""])
+def shorten_name(name: str, max_length: int = 14) -> str:
+    """Return `name` with at most `max_length` characters; its end is kept, where names differ."""
+    tail = (max_length - 1) // 3
+    return name if len(name) <= max_length else name[: max_length - 1 - tail] + "…" + name[-tail:]
 
 
-def render_png(
-    topology: Topology,
-    round: int = 0,
-    link: Link | None = None,
-    *,
-    scale: int = 2,
-) -> bytes:
-    """Return the same picture as PNG, with `scale` pixels per unit."""
-    image = Image.new("RGB", (WIDTH * _SUPERSAMPLING, HEIGHT * _SUPERSAMPLING), BACKGROUND)
-    brush = ImageDraw.Draw(image)
-    for mark in compose_picture(topology, round, link):
-        _paint_shape(brush, mark)
-    small = image.resize((WIDTH * scale, HEIGHT * scale), Image.Resampling.LANCZOS)
-    out = io.BytesIO()
-    small.save(out, "PNG", optimize=True)
-    return out.getvalue()
+def format_heading(topology: Topology, round: int, edges: int) -> str:
+    """Return the kind of a topology, and its numbers of twins and links."""
+    parts = [
+        "drawn network" if topology.kind == "file" else topology.kind.replace("_", " "),
+        format_count(len(topology.names), "twin"),
+        format_count(edges, "arrow" if topology.directed else "link"),
+    ]
+    return " · ".join(parts if topology.static else [*parts, f"round {round}"])
 
 
 def render_terminal(topology: Topology, round: int = 0) -> str:
@@ -86,8 +43,8 @@ def render_terminal(topology: Topology, round: int = 0) -> str:
     }
     low, high = min(degrees.values()), max(degrees.values())
     edges = graph.number_of_edges()
-    title, facts = format_heading(topology, round, edges)
-    lines = [f"{title} · {facts} · degree {low}" + (f"-{high}" if high > low else ""), ""]
+    title = format_heading(topology, round, edges)
+    lines = [f"{title} · degree {low}" + (f"-{high}" if high > low else ""), ""]
     if len(topology.names) > MAX_DRAWN_TWINS:
         lines += [*_render_degrees(degrees), "", *_render_neighbours(topology, round, 12)]
         return "\n".join(lines) + "\n"
@@ -99,112 +56,6 @@ def render_terminal(topology: Topology, round: int = 0) -> str:
         lists = _render_neighbours(topology, round, MAX_DRAWN_TWINS)
     gap = [""] if drawn and lists else []
     return "\n".join([*lines, *drawn, *gap, *lists, *_render_slowest_links(topology)]) + "\n"
-
-
-def _format_svg_element(mark: Shape) -> str:
-    if isinstance(mark, Label):
-        weight = ' font-weight="600"' if mark.bold else ""
-        place = (
-            f'x="{mark.x:.1f}" y="{mark.y + 0.35 * mark.size:.1f}" font-size="{mark.size:g}"'
-            f' text-anchor="{mark.anchor}"'
-        )
-        return f'<text {place} fill="{mark.colour}"{weight}>{escape(mark.text)}</text>'
-    title = f"<title>{escape(mark.title)}</title>" if mark.title else ""
-    if isinstance(mark, Box):
-        stroke = f' stroke="{mark.colour}" stroke-width="1.6"' if mark.colour else ""
-        place = (
-            f'x="{mark.x - mark.width / 2:.1f}" y="{mark.y - mark.height / 2:.1f}"'
-            f' width="{mark.width:.1f}" height="{mark.height:.1f}"'
-        )
-        return f'<rect {place} rx="{mark.radius:.1f}" fill="{mark.fill}"{stroke}>{title}</rect>'
-    path = "M" + " L".join(f"{x:.1f} {y:.1f}" for x, y in mark.points)
-    dash = f' stroke-dasharray="{_DASH[0]:g} {_DASH[1]:g}"' if mark.dashed else ""
-    shape = f'd="{path}{"Z" if mark.fill else ""}" fill="{mark.fill or "none"}"'
-    line = (
-        f'<path {shape} stroke="{mark.colour}" stroke-width="{mark.width:.2f}"{dash}>{title}</path>'
-    )
-    if not mark.arrow:
-        return line
-    head = " ".join(f"{x:.1f},{y:.1f}" for x, y in _compute_arrowhead(mark))
-    return line + f'<polygon points="{head}" fill="{mark.colour}"/>'
-
-
-def _compute_arrowhead(line: Line) -> list[Point]:
-    """Return the arrowhead: a triangle around the last point."""
-    (x0, y0), (x1, y1) = line.points[-2], line.points[-1]
-    length = math.hypot(x1 - x0, y1 - y0) or 1.0
-    dx, dy = (x1 - x0) / length, (y1 - y0) / length
-    return [
-        (x1 + 5 * dx, y1 + 5 * dy),
-        (x1 - 6 * dx - 4.2 * dy, y1 - 6 * dy + 4.2 * dx),
-        (x1 - 6 * dx + 4.2 * dy, y1 - 6 * dy - 4.2 * dx),
-    ]
-
-
-def _paint_shape(brush: ImageDraw.ImageDraw, mark: Shape) -> None:
-    match mark:
-        case Label():
-            font = ImageFont.load_default(mark.size * _SUPERSAMPLING)
-            anchor = {"start": "lm", "middle": "mm", "end": "rm"}[mark.anchor]
-            stroke = 0.35 * _SUPERSAMPLING if mark.bold else 0
-            brush.text(
-                (mark.x * _SUPERSAMPLING, mark.y * _SUPERSAMPLING),
-                mark.text,
-                mark.colour,
-                font,
-                anchor,
-                stroke_width=stroke,
-                stroke_fill=mark.colour,
-            )
-        case Box():
-            left = (mark.x - mark.width / 2) * _SUPERSAMPLING
-            top = (mark.y - mark.height / 2) * _SUPERSAMPLING
-            right = left + mark.width * _SUPERSAMPLING
-            bottom = top + mark.height * _SUPERSAMPLING
-            brush.rounded_rectangle(
-                (left, top, right, bottom),
-                mark.radius * _SUPERSAMPLING,
-                mark.fill,
-                mark.colour or None,
-                round(1.6 * _SUPERSAMPLING) if mark.colour else 0,
-            )
-        case Line(fill=str(fill)) if fill:
-            brush.polygon(_scale_points(mark.points), fill)
-        case Line():
-            for piece in _split_dashes(mark):
-                brush.line(
-                    _scale_points(piece),
-                    mark.colour,
-                    max(1, round(mark.width * _SUPERSAMPLING)),
-                    joint="curve",
-                )
-            if mark.arrow:
-                brush.polygon(_scale_points(_compute_arrowhead(mark)), mark.colour)
-
-
-def _scale_points(points: Iterable[Point]) -> list[Point]:
-    return [(x * _SUPERSAMPLING, y * _SUPERSAMPLING) for x, y in points]
-
-
-def _split_dashes(line: Line) -> Iterable[list[Point]]:
-    """Yield the points of the line, or of each dash."""
-    if not line.dashed:
-        yield list(line.points)
-        return
-    on, off = _DASH
-    walked, at = 0.0, 0.0
-    for (x0, y0), (x1, y1) in pairwise(line.points):
-        length = math.hypot(x1 - x0, y1 - y0)
-        at = -math.fmod(walked, on + off)
-        while at < length and length:
-            start, stop = max(0.0, at), min(length, at + on)
-            if stop > start:
-                yield [
-                    (x0 + (x1 - x0) * part / length, y0 + (y1 - y0) * part / length)
-                    for part in (start, stop)
-                ]
-            at += on + off
-        walked += length
 
 
 def _render_braille(topology: Topology, round: int) -> list[str]:
