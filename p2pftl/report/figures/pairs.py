@@ -154,8 +154,11 @@ class NetworkChart:
         dots = axes.scatter(
             xs, ys, area, scores, cmap=colours, ec=GREY, lw=0.4, zorder=3, plotnonfinite=True
         )
-        if not np.isnan(scores).all():
+        known = np.unique(scores[~np.isnan(scores)])
+        if len(known) > 1:
             _add_colour_bar(axes, dots, self.score_label)
+        elif len(known):  # matplotlib would invent a range around it, such as up to 1.1
+            axes.set_title(f"{self.score_label}: {known[0]:.3f} at all twins")
         if len(self.places) <= run_diagrams.MAX_LABELLED_TWINS:
             for name, x, y in zip(self.scores, xs, ys, strict=True):
                 _write_name(axes, name, (x, y), math.atan2(ys.mean() - y, x - xs.mean()), area)

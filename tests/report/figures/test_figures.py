@@ -20,7 +20,7 @@ from p2pftl.cli.figures import _list_figures
 from p2pftl.cli.main import app
 from p2pftl.errors import UsageError
 from p2pftl.report.figures import Figure, list_figures
-from p2pftl.report.figures.pairs import MatrixChart
+from p2pftl.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.report.pages import run_report
 from p2pftl.runner.run_folder import RunFolder
 from tests.report.department import write_department
@@ -277,6 +277,12 @@ def test_names_are_drawn_as_they_are(tmp_path):
     figures = list_figures(recorded(tmp_path, stream))
     for name in ("confusion", "labels"):
         assert {"$a_$ <&>", r"bell\x07", "_rest"} < set(read_texts(figures[name], tmp_path))
+
+
+def test_equal_scores_have_no_colour_bar_with_invented_values():
+    chart = NetworkChart({"a": (0, 0), "b": (1, 1)}, {}, {"a": 1.0, "b": 1.0}, "accuracy")
+    (axes,) = Figure("x", chart).draw().axes
+    assert "1.000" in axes.get_title("left")
 
 
 def test_an_unknown_format_is_refused(figures, tmp_path):
