@@ -25,6 +25,7 @@ from p2pftl.results.table import Cell, Table
 ALL_SCANNERS = "all"
 MAX_SCANNERS = 100  # the most eventful ones are listed and have a page
 MAX_CHARTS = 6  # on all pages together, unless more are asked for: each takes about 0.15 s
+PAGES_PER_CHART = 20  # so many pages take as long as a chart, and replace one
 FIRST_CHARTS = ("water", "noise", "life", "cusum", "merge_weights", "training_images")
 PageFigures = Mapping[tuple[str, str], Figure]
 
@@ -74,7 +75,7 @@ def build_scanner_sections(record: RunRecord) -> ScannerSections | None:
 
 
 def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> None:
-    """Write twins/NAME.html for the scanners of a run, with MAX_CHARTS charts among them.
+    """Write twins/NAME.html for the scanners of a run, with up to MAX_CHARTS charts among them.
 
     Args:
         in_full: names of scanners whose pages get all their charts, or "all"
@@ -127,7 +128,9 @@ def _choose_charts(
             has_alarm = isinstance(figure.chart, ControlChart) and figure.chart.alarms
             place = (*FIRST_CHARTS, key[1]).index(key[1])
             ranks[scanner.name, key] = not has_alarm, *calm, place
-    return sorted(ranks, key=lambda chart: ranks[chart])[:MAX_CHARTS]
+    return sorted(ranks, key=lambda chart: ranks[chart])[
+        : MAX_CHARTS - min(len(scanners), MAX_SCANNERS) // PAGES_PER_CHART
+    ]
 
 
 def _get_link(name: str) -> str:
