@@ -147,7 +147,7 @@ def _describe_model(record: RunRecord, scanner: ScannerRecord) -> dict[str, obje
         flag = f"{raised}, {'open since' if up else 'cleared on'} {scanner.history.format_time(t)}"
     return {
         "twin": Cell(name, link=_get_link(name)),
-        "configuration": scanner.model or None,
+        "configuration at the start": scanner.model or None,
         ">quality": format_metric(state.quality, 1),
         ">images": state.training_images,
         ">left out": state.images_left_out,

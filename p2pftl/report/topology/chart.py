@@ -80,7 +80,8 @@ class TopologyChart:
         area = min(40.0, 4000 / len(self.places))
         tints = [colours.get(self.regions.get(name, ""), GREY) for name in self.places]
         if not size:
-            axes.scatter(*np.array(list(self.places.values())).T, s=area, c=tints, lw=0, zorder=3)
+            xs, ys = zip(*self.places.values(), strict=True)
+            axes.scatter(xs, ys, s=area, c=tints, lw=0, zorder=3)
         for (name, place), tint in zip(self.places.items(), tints, strict=True) if size else ():
             box = {"boxstyle": "round,pad=0.4,rounding_size=0.8", "fc": "white", "ec": tint}
             style: dict[str, Any] = {"ha": "center", "va": "center", "size": size, "bbox": box}

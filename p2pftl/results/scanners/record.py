@@ -75,7 +75,7 @@ class ScannerRecord:
         first, last = 0.0, history.days_lived
         if history.dated:
             # files come in any order, so the log may have been created later than its first phantom
-            times = [t for t, *_ in (*history.lifecycle_changes, *history.services)]
+            times = [t for t, _, _ in history.lifecycle_changes] + [t for t, _ in history.services]
             history.lifecycle_changes[0] = (min(times), *history.lifecycle_changes[0][1:])
             # whole days, so that a watch need not draw its timeline again at each update
             first, last = history.day(min(times)), math.floor(history.day(max(now, *times))) + 1
