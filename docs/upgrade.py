@@ -24,8 +24,8 @@ from PIL import Image
 from scipy import stats
 
 from p2pftl.data.emphysema import EMPHYSEMA_HU, compute_emphysema_index, segment_lungs
-from p2pftl.report.html import make_label, make_path, make_svg, make_tag
-from p2pftl.report.pages.recovery_section import draw_recovery_axes
+from p2pftl.report.charts.svg import Scale, draw_plot_grid
+from p2pftl.report.html import make_label, make_line, make_path, make_svg, make_tag
 from p2pftl.results import record
 from p2pftl.results.history import build_history
 from p2pftl.results.recovery import DAYS_BEFORE, DayCurve, Recovery, list_recoveries
@@ -121,6 +121,33 @@ def draw_patient() -> str:
         caption = f"{when}, {scanner.kernel} kernel: index {index:.0f} %"
         parts.append(make_label(0, top + 175, caption))
     return make_svg(275, HEIGHT, *parts)
+
+
+def draw_recovery_axes(
+    points: Sequence[tuple[float, float]], limit: float, title: str, width: float, height: float
+) -> tuple[Scale, Scale, list[str]]:
+    """Draw axes over the days since a change, with the change and the recovery threshold.
+
+    Args:
+        points: (day, value) that must fit in
+        limit: worst value that is trustworthy
+        title: written above the chart
+        width, height: pixels
+
+    Returns:
+        The scales of days and values, and the parts of the drawing.
+    """
+    days, values = [0.0, *(day for day, _ in points)], [0.0, limit, *(value for _, value in points)]
+    x = Scale(min(days), max(days), 30, width - 12)
+    y = Scale(min(values), 1.05 * max(values), height - 40, 28)
+    parts = [
+        draw_plot_grid(x, y, "days since the change"),
+        make_label(0, 13, title, "chart-title"),
+        make_line(x(0), y.pixel_start, x(0), y.pixel_end, "began"),
+        make_line(x.pixel_start, y(limit), x.pixel_end, y(limit), "limit"),
+        make_label(x.pixel_start + 2, y(limit) - 5, "recovery threshold", "limit-name"),
+    ]
+    return x, y, parts
 
 
 def draw_errors(
