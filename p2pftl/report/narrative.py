@@ -295,9 +295,11 @@ def _describe_exchange(state: RunState) -> str:
     if not facts.exchange:
         return f"Nothing was exchanged: every twin trained only locally for {rounds}."
     topology = str(facts.topology.get("kind") or "given").replace("_", " ")
-    partners = _PARTNER_PHRASES.get(facts.policies.get("partners"), "partners among the neighbours")
+    partners = _PARTNER_PHRASES.get(
+        str(facts.policies.get("partners")), "partners among the neighbours"
+    )
     how = _EXCHANGE_PHRASES.get(
-        facts.policies.get("exchange"), f"training and merging with {partners}"
+        str(facts.policies.get("exchange")), f"training and merging with {partners}"
     )
     article, server = (
         "an" if topology[:1] in "aeiou" else "a",
@@ -400,11 +402,11 @@ _DATA_PHRASES = {
     "dicom": "CT series in DICOM",
     "medmnist": "images of MedMNIST",
 }
-_EXCHANGE_PHRASES: dict[object, str] = {
+_EXCHANGE_PHRASES = {
     "records": "passing on each twin's class statistics",
     "tree": "training, and averaging all models along a spanning tree",
 }
-_PARTNER_PHRASES: dict[object, str] = {
+_PARTNER_PHRASES = {
     "all": "all neighbours",
     "random": "neighbours drawn anew each round",
     "none": "nobody",

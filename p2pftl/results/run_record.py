@@ -47,10 +47,6 @@ class RunRecord:
     def facts(self) -> PlanFacts:
         return self.state.facts
 
-    @property
-    def raw_facts(self):  # type: ignore[no-untyped-def]  # TRANSITION: goes with the last old page
-        return self.state.plan.facts if self.state.plan else {}
-
     @cached_property
     def metrics(self) -> MetricSet:
         return read_metrics(self.summary)

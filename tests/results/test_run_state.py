@@ -242,14 +242,10 @@ def test_nothing_but_the_live_view_loads_rich_and_nothing_loads_ray():
         "report.pages.run_report",
         "results.ray_metrics",
         "report.narrative",
-        "report.pages.sections",
-        "report.charts.run_diagrams",
-        "report.charts.svg",
-        "report.html",
         "results.formatting",
     ]
     code = "import sys;" + ";".join(f"import p2pftl.{name}" for name in names)
-    code += ";print(sorted({'ray','rich','torch','pydantic'} & set(sys.modules)))"
+    code += ";print(sorted({'ray','rich','torch','pydantic','matplotlib'} & set(sys.modules)))"
     assert (
         subprocess.run(
             [sys.executable, "-c", code], capture_output=True, text=True, check=True

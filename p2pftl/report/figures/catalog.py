@@ -9,13 +9,13 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.report.charts import run_diagrams
 from p2pftl.report.figures.curves import CurveChart
 from p2pftl.report.figures.devices import list_scanner_charts
 from p2pftl.report.figures.evaluation import list_classifier_charts
+from p2pftl.report.figures.exchange import list_exchange_charts, list_timeline
 from p2pftl.report.figures.figure import Charts, Figure, collect_figures
-from p2pftl.report.figures.pairs import CONFUSION_LABELS, MatrixChart, NetworkChart
-from p2pftl.report.figures.rows import BarChart, Period, ScoreChart, TimelineChart
+from p2pftl.report.figures.pairs import CONFUSION_LABELS, MatrixChart
+from p2pftl.report.figures.rows import MAX_ROWS, BarChart, ScoreChart
 from p2pftl.results.history import (
     Curves,
     RunHistory,
@@ -24,19 +24,10 @@ from p2pftl.results.history import (
     aggregate_by_time,
 )
 from p2pftl.results.run_record import RunRecord, load_run
-from p2pftl.results.run_state import CLOUD
 from p2pftl.results.sites import name_total
 from p2pftl.terminal_text import escape_control_characters
 
-MAX_SENDERS = 40
 MAX_MARKED_INCIDENTS = 12  # on a curve
-MAX_ROWS = 64  # with more twins, charts with a row for each are left out
-MAX_NUMBERED_INCIDENTS = 40
-INCIDENT_KINDS = {
-    **dict.fromkeys(run_diagrams.OVERLAY_INCIDENTS, "other incident"),
-    "outage": "switched off",
-    "crash": "process dead",
-}
 
 
 def list_figures(run: Path) -> dict[str, Figure]:
@@ -59,8 +50,8 @@ def list_run_figures(run: RunRecord) -> dict[str, Figure]:
         _list_curves,
         _list_final_results,
         _list_labels,
-        _list_exchange_charts,
-        _list_timeline,
+        list_exchange_charts,
+        list_timeline,
     ]
     charts = [list_charts(run) for list_charts in groups]
     charts += [list_classifier_charts(run.classifier)] if run.classifier else []
@@ -168,82 +159,3 @@ def _list_labels(run: RunRecord) -> Charts:
     classes = [*classes, *(f"class {index}" for index in range(len(classes), count))][:count]
     bars = {twin: [*counts, *[0] * (count - len(counts))] for twin, counts in bars.items()}
     yield "labels", "Labels of each twin", BarChart(bars, classes, label)
-
-
-def _list_senders(history: RunHistory) -> dict[str, tuple[float, float]]:
-    """Return participant -> bytes (delivered, lost) of those who sent most."""
-    traffic = {name: one for name, one in history.traffic.items() if one.sent}
-    most = {*sorted(traffic, key=lambda name: (-traffic[name].bytes, name))[:MAX_SENDERS]}
-    return {
-        name: (float(traffic[name].bytes - traffic[name].bytes_lost), traffic[name].bytes_lost)
-        for name in [*history.last_state.rows, CLOUD]
-        if name in most
-    }
-
-
-def _list_exchange_charts(report: RunRecord) -> Charts:
-    history, state = report.history, report.history.last_state
-    twins = list(state.rows)
-    if twins and not report.site:  # a site knows only its own traffic and merges
-        places = run_diagrams.place_participants(history, report.raw_facts, 520, 430)
-        if min(places, key=lambda name: places[name][1]) == CLOUD:
-            places[CLOUD] = places[CLOUD][0], -30.0  # in its corner, clear of the twins' names
-        network = NetworkChart(
-            places,
-            run_diagrams.collect_edge_bytes(history, report.raw_facts),
-            {name: row.last_score(state.split) for name, row in state.rows.items()},
-            f"{state.split} {state.headline_metric.title}",
-        )
-        yield "topology", "Graph with traffic and last scores", network
-    if not report.is_live and (bars := _list_senders(history)):
-        label = "MB sent, header included"
-        if len(history.traffic) > MAX_SENDERS:
-            label += f"\n(the {len(bars)} who sent most, of {len(history.traffic):,})"
-        yield "traffic", "Bytes sent", BarChart(bars, ("delivered", "lost"), label, 1e6)
-    if len(twins) > MAX_ROWS:
-        return
-    senders = [*twins, CLOUD] if state.cloud else twins
-    twins = [row.name for row in state.own_rows]
-    if history.influence:
-        weights = [[history.influence.get((a, b), 0.0) for b in senders] for a in twins]
-        labels = ("receiver", "sender", "weight over all merges")
-        chart = MatrixChart(weights, twins, senders, labels, "weights")
-        yield "merge_weights", "Weights in merges", chart
-    gains = {edge: stats.mean_gain for edge, stats in state.exchange_gains.edges.items()}
-    if any(gain is not None for gain in gains.values()):
-        cells = [[gains.get((a, b)) for b in senders] for a in twins]
-        label = f"mean gain in {report.metrics[state.exchange_gains.metric].title}"
-        chart = MatrixChart(cells, twins, senders, ("receiver", "sender", label), "gains")
-        yield "exchange_gains", "Gain by receiver and sender", chart
-
-
-def _list_timeline(report: RunRecord) -> Charts:
-    history, spans = report.history, report.incident_spans
-    names = run_diagrams.select_timeline_rows(history, spans)
-    periods = [period for name in names for period in _list_periods(report, name)]
-    label = f"{history.last_state.clock_name}, s"
-    if len(history.last_state.rows) > run_diagrams.MAX_TIMELINE_ROWS:
-        shown, total = run_diagrams.MAX_TIMELINE_ROWS, len(history.last_state.rows)
-        label += f" (the {shown} most eventful of {total:,} twins)"
-    numbers = [(span.start, span.number) for span in spans if len(spans) <= MAX_NUMBERED_INCIDENTS]
-    if periods:
-        yield "timeline", "Training, rounds and incidents", TimelineChart(periods, label, numbers)
-
-
-def _list_periods(report: RunRecord, name: str) -> Iterator[Period]:
-    history, spans = report.history, report.incident_spans
-    start, end = run_diagrams.get_presence(history, name)
-    yield Period(name, "present", start, end)
-    for training in run_diagrams.list_trainings(history, name, spans):
-        yield Period(name, "local training", *training)
-    for t in history.round_ends.get(name, ()):
-        yield Period(name, "end of a round", t, t)
-    for span in spans:
-        if name in span.twins:
-            kind = (
-                "absent" if report.is_live else INCIDENT_KINDS.get(span.kind, "one-time incident")
-            )
-            until = run_diagrams.get_incident_end(span, history.end_time)
-            yield Period(name, kind, span.start, until, f"{span.number}: {span.text}")
-    if name in history.last_state.rows and history.last_state.rows[name].lost:
-        yield Period(name, "lost", end, end)

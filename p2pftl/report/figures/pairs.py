@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from p2pftl.report.charts import run_diagrams
 from p2pftl.report.figures.figure import (
     ALWAYS_BLACK,
     ALWAYS_WHITE,
@@ -31,6 +30,9 @@ CONFUSION_LABELS = ("true class", "predicted class", "share of the true class")
 CHARACTER_WIDTH = 1.55  # mm, of a digit of 7 points
 MAX_LABEL_LENGTH = 18  # characters in a line
 MAX_COLUMN_MATRIX = 16  # a matrix with more lines of names is as wide as the page
+MAX_LABELLED_TWINS = 40  # with more participants, a graph has no names
+MAX_CLOUD_LINKS = 100  # and with more than these, no edges to the cloud
+MAX_DRAWN_EDGES = 3000
 
 
 @dataclass(frozen=True)
@@ -159,7 +161,7 @@ class NetworkChart:
             _add_colour_bar(axes, dots, self.score_label)
         elif len(known):  # matplotlib would invent a range around it, such as up to 1.1
             axes.set_title(f"{self.score_label}: {known[0]:.3f} at all twins")
-        if len(self.places) <= run_diagrams.MAX_LABELLED_TWINS:
+        if len(self.places) <= MAX_LABELLED_TWINS:
             for name, x, y in zip(self.scores, xs, ys, strict=True):
                 _write_name(axes, name, (x, y), math.atan2(ys.mean() - y, x - xs.mean()), area)
         if CLOUD in self.places:
@@ -173,12 +175,12 @@ class NetworkChart:
     def _draw_edges(self, axes: Axes) -> None:
         from matplotlib.collections import LineCollection
 
-        crowded = len(self.places) > run_diagrams.MAX_CLOUD_LINKS
+        crowded = len(self.places) > MAX_CLOUD_LINKS
         edges = sorted(
             (count, edge)
             for edge, count in self.edges.items()
             if self.places.keys() >= set(edge) and not (crowded and CLOUD in edge)
-        )[-run_diagrams.MAX_DRAWN_EDGES :]
+        )[-MAX_DRAWN_EDGES:]
         most = max((count for count, _ in edges), default=0)
         widest = 2.2 if len(edges) <= 40 else 0.8
 
@@ -187,9 +189,12 @@ class NetworkChart:
                 return {"color": GREY, "linewidth": 0.6, "linestyle": ":"}
             return {"color": BLUE, "linewidth": widest * (0.1 + 0.9 * count / most), "alpha": 0.6}
 
-        for count, (a, b) in edges:
-            line = LineCollection([[self.places[a], self.places[b]]], **choose_style(count))
-            axes.add_collection(line)
+        for is_used in (False, True):
+            own = [(count, edge) for count, edge in edges if bool(count) == is_used]
+            widths = [choose_style(count)["linewidth"] for count, _ in own]
+            lines = [[self.places[a], self.places[b]] for _, (a, b) in own]
+            style = choose_style(most * is_used) | {"linewidth": widths or 1}
+            axes.add_collection(LineCollection(lines, **style))
         carried = [count for count, _ in edges if count]
         for count in sorted({*carried[:1], *carried[-1:], *(count for count, _ in edges[:1])}):
             label = f"{format_bytes(count)} on the edge" if count else "nothing sent"

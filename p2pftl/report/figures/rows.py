@@ -29,6 +29,7 @@ from p2pftl.report.figures.scanner_charts import (
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+MAX_ROWS = 64  # with more twins, charts with a row for each are left out
 HATCHES = ("", "/////", ".....", "xxxxx")
 # in the order of drawing; what went wrong is hatched as well, for print in grey
 BAR_STYLES: dict[str, dict[str, Any]] = {

@@ -113,7 +113,7 @@ def list_sample_slices(run: RunRecord) -> list[tuple[str, str, Path]]:
         scanner, file = run.facts.get_twin(name).scanner, run.folder / f"previews/{name}-found.png"
         key = name
         if not file.is_file():
-            key, file = repr(scanner or name), file.with_name(f"{name}.png")
+            key, file = repr(scanner or name), run.folder / f"previews/{name}.png"
         if key not in pictures and file.is_file() and (size := file.stat().st_size) <= bytes_left:
             thickness = f", {scanner['slice_mm']:g}\u00a0mm" if "slice_mm" in scanner else ""
             pictures[key] = name, format_scanner(scanner) + thickness, file

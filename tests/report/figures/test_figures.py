@@ -104,9 +104,8 @@ def test_tables_have_the_numbers_of_the_run(run, figures, tmp_path):
     sent = read_rows(figures["traffic"], tmp_path)
     assert sum(int(row["delivered"]) + int(row["lost"]) for row in sent) == summary["bytes_sent"]
     true_clear = read_rows(figures["confusion"], tmp_path)[0]
-    assert int(true_clear["nodule"]) == sum(
-        twin["test"]["confusion"][0][2] for twin in summary["twins"].values()
-    )
+    counts = [twin["test"]["confusion"][0][2] for twin in summary["twins"].values()]
+    assert float(true_clear["nodule"]) == sum(counts) / len(counts), "an image counts once"
     for row in read_rows(figures["merge_weights"], tmp_path):
         assert sum(map(float, list(row.values())[1:])) == pytest.approx(1)
     periods = {tuple(row.values())[:4] for row in read_rows(figures["timeline"], tmp_path)}

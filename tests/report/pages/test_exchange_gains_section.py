@@ -114,17 +114,17 @@ def test_the_report_shows_who_gained_by_whom_and_names_the_worst(
     gains = summarize_outcome(gated)["exchange_gains"]
     text = (
         section(gated, tmp_path)
-        .partition("<h2>Exchange gains and negative transfer</h2>")[2]
+        .partition("Exchange gains and negative transfer</h2>")[2]
         .partition("<section>")[0]
     )
     assert f"{gains['offered']} updates offered, {gains['refused']} of {gains['offered']} (" in text
-    assert "mean gain by receiver and sender" in text
+    assert "Gain by receiver and sender" in text
     assert_every_chart_is_a_figure(text, list_figures(tmp_path))
     assert "Gain of whole merges in cross-entropy" in text
-    assert text.count("<rect") == 5 * 4 + 5, (
+    _, *rows = list_figures(tmp_path)["exchange_gains"].chart.list_rows()
+    assert sum(gain is not None for row in rows for gain in row[1:]) == 5 * 4 + 5, (
         "an edge each, and the cloud's answers; nobody hears itself"
     )
-    assert "bar-lost" in text
     worst = min(
         (edge["mean_gain"], twin, sender)
         for twin, row in gains["edges"].items()
@@ -165,7 +165,7 @@ def test_many_twins_get_a_table_and_no_map(tmp_path: Path) -> None:
         )
     ]
     text = section(Outcome(events, {}, []), tmp_path)
-    assert "No map of 40 twins" in text
+    assert "Gain by receiver and sender" not in text
     assert "No twin had validation data" in text
 
 
