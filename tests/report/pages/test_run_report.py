@@ -25,7 +25,7 @@ from p2pftl.results.summary import RunSummary, write_summary
 from tests.report.staged import MESSAGE, png, save, staged
 
 VOID = {"meta", "img"}
-DRAWN = {"path", "rect", "use", "image"}
+DRAWN = {"g", "path", "rect", "use", "image"}
 
 
 class Balanced(HTMLParser):
