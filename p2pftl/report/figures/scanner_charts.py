@@ -80,7 +80,7 @@ class ControlChart:
         for value, name in self.limits:
             axes.axhline(value, color=VERMILION, lw=0.7, ls="--", label="limit")
             beside = axes.get_yaxis_transform()
-            axes.text(1.01, value, name, transform=beside, va="center", size=7)
+            axes.text(1.01, value, name, transform=beside, va="center")
         if self.alarms:
             days, values, _ = zip(*self.alarms, strict=True)
             axes.plot(days, values, "D", color=VERMILION, ms=3, label=self.alarm_label)

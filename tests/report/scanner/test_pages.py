@@ -49,7 +49,8 @@ for (const [name, file, width] of %s) {
       status: [...page.querySelectorAll(".status b")].filter(isShown).map(b => b.innerText),
       charts: [...page.querySelectorAll("svg")].filter(isShown).length,
       smallest: Math.min(...ticks.map(
-        tick => parseFloat(getComputedStyle(tick).fontSize) * tick.getScreenCTM().a)),
+        tick => parseFloat(getComputedStyle(tick).fontSize)
+          * Math.hypot(tick.getScreenCTM().a, tick.getScreenCTM().b))),
     };
     out.textContent = JSON.stringify(found);
   };
@@ -311,4 +312,4 @@ def test_a_browser_shows_the_pages_loads_them_again_and_knows_an_old_one(
         assert found[name]["charts"] == 6 + 6 + 5 + 3 + 1  # water twice, inserts, dose, life
     for shown in found.values():
         assert (shown["loads"], shown["overflow"]) == (2, 0)
-        assert shown["smallest"] >= 8  # pixels
+        assert shown["smallest"] >= 9  # pixels
