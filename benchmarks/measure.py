@@ -72,6 +72,7 @@ def p2pftl(
     shutil.rmtree(out, ignore_errors=True)
     file.write_text(yaml.safe_dump(scenario, sort_keys=False))
     command = [sys.executable, "-m", "p2pftl", "run", str(file), "--out", str(out), *options]
+    command.append("--no-report")
     environment: dict[str, Any] = {"P2PFTL_CACHE": str(cache)} if cache else {}
     seen = watch(
         command,

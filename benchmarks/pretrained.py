@@ -232,7 +232,7 @@ class Command:
         file = self.folder / "bench.yaml"
         file.write_text(yaml.safe_dump(scenario))
         command = [sys.executable, "-m", "p2pftl", "run", str(file), "--force", *self.options]
-        command += ["--out", str(self.folder / "run")]
+        command += ["--out", str(self.folder / "run"), "--no-report"]
         return watch(command, memory=memory, every=0.25, P2PFTL_CACHE=str(self.folder / "cache"))
 
     def measure_rerun(self) -> Row:

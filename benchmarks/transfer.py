@@ -38,7 +38,7 @@ def measure_run(variant: str, seed: int, out: Path, data: Mapping[str, str]) -> 
     started = time.process_time()
     with contextlib.redirect_stdout(sys.stderr):
         settings: dict[str, Any] = {"seed": seed, "data": data or None}
-        run = p2pftl.run(SCENARIO, variant=variant, out=out, quiet=True, **settings)
+        run = p2pftl.run(SCENARIO, variant=variant, out=out, quiet=True, report=False, **settings)
     return {
         "accuracy": run.summary["mean"]["accuracy"],
         "auroc": run.summary["mean"]["auroc"],

@@ -38,7 +38,8 @@ RESULTS = Path("methods-faults.json")  # so that `faults` can be continued
 def run(seed: int, **settings: Any) -> Mapping[str, Any]:
     """Run the scenario, and return its summary."""
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()):
-        return p2pftl.run(SCENARIO, seed=seed, out=f"{folder}/run", quiet=True, **settings).summary
+        settings |= {"seed": seed, "quiet": True, "report": False}
+        return p2pftl.run(SCENARIO, out=f"{folder}/run", **settings).summary
 
 
 def measure_interval(values: Sequence[float]) -> tuple[float, float]:

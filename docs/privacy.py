@@ -135,7 +135,9 @@ def run_once(scenario: Settings, folder: Path, seed: int, settings: Settings) ->
     file = folder / "summary.json"
     if not file.exists() or json.loads(file.read_text())["status"] != "done":
         with contextlib.redirect_stdout(sys.stderr):
-            p2pftl.run(scenario, out=folder, force=True, quiet=True, seed=seed, **settings)
+            p2pftl.run(
+                scenario, out=folder, force=True, quiet=True, report=False, seed=seed, **settings
+            )
     twins = json.loads(file.read_text())["twins"].values()
     return {split: fmean(twin[split]["accuracy"] for twin in twins) for split in SPLITS}
 

@@ -103,7 +103,7 @@ class Study:
         status = (out / SUMMARY_FILE).is_file() and p2pftl.open(out).summary["status"]
         if status not in ("done", "degraded"):
             with contextlib.redirect_stdout(io.StringIO()):
-                p2pftl.run(self.scenario, out=out, force=True, quiet=True, **settings)
+                p2pftl.run(self.scenario, out=out, force=True, quiet=True, report=False, **settings)
         return p2pftl.open(out).summary
 
 

@@ -100,7 +100,7 @@ def run_once(seed: int, settings: dict[str, Any]) -> dict[str, Any]:
     ):
         options: dict[str, Any] = {**BASE, **settings, "seed": seed, "quiet": True}
         classes = {"build_head": build_head, "RareClass": RareClass}
-        run = p2pftl.run(SCENARIO, out=f"{folder}/r", classes=classes, **options)
+        run = p2pftl.run(SCENARIO, out=f"{folder}/r", classes=classes, report=False, **options)
         return dict(run.summary)
 
 

@@ -35,6 +35,7 @@ def run(
     address: str | None = None,
     quiet: bool = False,
     force: bool = False,
+    report: bool = True,
     **settings: Any,
 ) -> Run:
     """Run a scenario, as `p2pftl run` does, and return the run. Progress is printed.
@@ -57,6 +58,7 @@ def run(
         address: address of a Ray cluster, None to start one on this machine
         quiet: print only the result
         force: replace an earlier run in `out`
+        report: write report.html, which takes some seconds
         settings: keys of the scenario to change, such as `rounds=5` or `training={"lr": 0.01}`; a
             mapping changes only the keys that it has, unless it is empty or has `use`
 
@@ -92,6 +94,7 @@ def run(
             quiet=quiet,
             force=force,
             resume=resume,
+            report=report,
         )
     if code not in (DONE, DEGRADED):
         raise KeyboardInterrupt

@@ -245,6 +245,14 @@ def run(
             " p2pftl run --resume RUN --set rounds=80.",
         ),
     ] = False,
+    no_report: Annotated[
+        bool,
+        typer.Option(
+            "--no-report",
+            help="Do not write the report; p2pftl report RUN writes it later.",
+            rich_help_panel=ADVANCED,
+        ),
+    ] = False,
     time_limit: Annotated[
         float | None,
         typer.Option(
@@ -272,6 +280,7 @@ def run(
         "--workers": workers,
         "--twins-per-actor": twins_per_actor,
         "--resume": resume,
+        "--no-report": no_report,
     }
     if site.is_federation(file):
         changes = {"--set": settings, "--method": method, "--variant": variant, "--seed": seed}
@@ -313,6 +322,7 @@ def run(
         force=force,
         resume=resume,
         time_limit=time_limit,
+        report=not no_report,
     )
 
 

@@ -114,6 +114,7 @@ class RunProcessPool:
 
     def _start_process(self, cell: Cell) -> _RunProcess:
         command = [sys.executable, "-m", "p2pftl", "run", "--executor", self.executor, "--quiet"]
+        command.append("--no-report")
         if cell.can_resume:
             command += ["--resume", str(cell.scenario_file), "--out", str(cell.folder)]
         else:
@@ -180,6 +181,7 @@ def _run_here(cell: Cell) -> int:
                 quiet=True,
                 force=True,
                 resume=resume,
+                report=False,
             )
         except P2pftlError as error:
             print_text(str(error))

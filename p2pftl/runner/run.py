@@ -77,6 +77,7 @@ def run_scenario(
     resume: bool = False,
     time_limit: float | None = None,
     sinks: Sequence[SinkPolicy] = (),
+    report: bool = True,
 ) -> int:
     """Run `scenario` and write its folder.
 
@@ -92,6 +93,7 @@ def run_scenario(
         resume: continue the run in `out`
         time_limit: seconds after which the run is saved and ends; None for no limit
         sinks: get the events of the run, besides the sinks of the scenario
+        report: write the HTML pages, which takes some seconds
 
     Returns:
         The exit code: 0 done, 3 degraded, 128 + signal if interrupted, 124 at the time limit.
@@ -113,9 +115,10 @@ def run_scenario(
             return repeat_status(out)
     folder = RunFolder(out, scenario.name, force=force, resume=resume)
     hint = f"continue with: p2pftl run --resume {shlex.quote(str(folder.path))}"
+    report_if_killed = reaper.run_module("p2pftl", "report", str(folder.path.absolute()))
     with (
         closing(folder),
-        reaper.run_module("p2pftl", "report", str(folder.path.absolute())),
+        report_if_killed if report else nullcontext(),
         InterruptHandler(time_limit) as interrupts,
     ):
         work = _ScenarioRun(
@@ -127,6 +130,7 @@ def run_scenario(
             interrupts,
             sinks,
             resume=resume,
+            report=report,
         )
         try:
             code = work.run(quiet)
@@ -180,6 +184,7 @@ class _ScenarioRun:
     federation: Federation | None = None
     line_prefix: str = ""
     resume: bool = False
+    report: bool = True
 
     def run(self, quiet: bool) -> int:
         """Run the source task and the scenario, stop the executor, and return the exit code."""
@@ -260,6 +265,7 @@ class _ScenarioRun:
             self.executor_name,
             outcome.earlier_seconds + time.monotonic() - started,
             self.line_prefix,
+            report=self.report,
         )
 
     def _make_plan(self, federation: Federation) -> Plan:
@@ -430,6 +436,8 @@ def finish_run(
     executor_name: str,
     wall_seconds: float,
     line_prefix: str,
+    *,
+    report: bool = True,
 ) -> int:
     """Write summary and report, print where they are, and return the exit code.
 
@@ -437,10 +445,12 @@ def finish_run(
         Exception: what stopped the run
     """
     try:
-        document, page = write_results(folder, outcome, local_baseline, executor_name, wall_seconds)
+        document, page = write_results(
+            folder, outcome, local_baseline, executor_name, wall_seconds, report=report
+        )
     except (OSError, P2pftlError) as error:
         raise outcome.error or error from None
-    for line in _format_closing_lines(document, page, outcome):
+    for line in _format_closing_lines(folder, document, page, outcome):
         print_text(f"{line_prefix}{line}")
     if outcome.error is not None:
         raise outcome.error
@@ -453,7 +463,9 @@ def write_results(
     local_baseline: PassOutcome | None,
     executor_name: str,
     wall_seconds: float,
-) -> tuple[dict[str, Any], Path]:
+    *,
+    report: bool = True,
+) -> tuple[dict[str, Any], Path | None]:
     """Write summary and report; return the content of the one and the path of the other."""
     from p2pftl.report.pages import run_report
 
@@ -473,11 +485,11 @@ def write_results(
         state = outcome.summary.last_state
         document["evaluation"] = summarize_evaluation(outcome.answers, state, local)
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
-    return document, run_report.write_run_report(folder)
+    return document, run_report.write_run_report(folder) if report else None
 
 
 def _format_closing_lines(
-    document: dict[str, Any], page: Path, outcome: PassOutcome
+    folder: Path, document: dict[str, Any], page: Path | None, outcome: PassOutcome
 ) -> Iterator[str]:
     kind = "synthetic test" if document["synthetic"] else "test"
     whose = " of the honest twins" if document.get("attackers") else ""
@@ -498,7 +510,7 @@ def _format_closing_lines(
             f"{title} {prior['without'][key]:.3f} / {prior['with'][key]:.3f}"
             for key, title in (("accuracy", "accuracy"), ("rare_sensitivity", "rarer classes"))
         )
-    yield from _describe_recoveries(page.parent, outcome)
+    yield from _describe_recoveries(folder, outcome)
     if "privacy" in document:
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
     if "secure_aggregation" in document:
@@ -507,7 +519,7 @@ def _format_closing_lines(
         yield f"records: {records.describe()}"
     if not at_site:
         yield f"digest {outcome.digest}"
-    yield f"report {page}"
+    yield f"report {page}" if page else f"for the report: p2pftl report {shlex.quote(str(folder))}"
     if outcome.status != "done":
         yield f"status {outcome.status}" + (
             f": {'; '.join(outcome.reasons)}" if outcome.reasons else ""

@@ -109,8 +109,8 @@ class RunFolder:
                 shutil.rmtree(entry, ignore_errors=True)
             elif entry.suffix != KEEP_SUFFIX:
                 entry.unlink()
-        (self.path / summary.SUMMARY_FILE).unlink(missing_ok=True)
-        (self.path / AUDIT_FILE).unlink(missing_ok=True)
+        for name in (summary.SUMMARY_FILE, run_report.REPORT_FILE, AUDIT_FILE):
+            (self.path / name).unlink(missing_ok=True)
 
     def close(self) -> None:
         """Let other processes use the folder."""

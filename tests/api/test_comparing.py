@@ -44,6 +44,14 @@ def test_a_comparison_has_a_table_and_a_report() -> None:
     result = compare(model=Net(), seeds=1)
     assert list(result.table.query("metric == 'accuracy'")["variant"]) == ["gossip", "local"]
     assert html.escape(result.report.read_text()) in result._repr_html_()
+    assert not list(result.path.rglob("report.html"))
+
+
+def test_a_run_that_continues_without_a_report_does_not_keep_the_old_one() -> None:
+    report = train(model=Net, out="run").path / "report.html"
+    assert report.exists()
+    assert p2pftl.run("run", model=Net, rounds=2, report=False, quiet=True).summary["rounds"] == 2
+    assert not report.exists()
 
 
 @pytest.mark.slow

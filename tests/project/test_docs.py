@@ -397,6 +397,8 @@ def test_an_example_metric_stands_wherever_a_known_one_does(
     document = json.loads((run / "summary.json").read_text())
     assert 0 <= document["mean"]["SensitivityAt"] <= 1
     title = "ensitivity at 80 % specificity"
+    assert not (run / "report.html").exists()
+    assert CliRunner().invoke(app, ["report", str(run)]).exit_code == 0
     assert f">s{title}</th>" in (run / "report.html").read_text()
     page = (desk / "pair" / "compare.html").read_text()
     assert f"<h3>S{title}</h3>" in page
