@@ -27,6 +27,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.tasks.classification.policy import Classification
 from p2pftl.tasks.detection.policy import Detection
 from p2pftl.tasks.encoder.policy import MaskedImages, UniversalEncoder
+from tests.comparison.analysis.test_table import make_record
 from tests.report.staged import staged
 
 DISTANCE = Metric("hd95", "boundary distance", higher_is_better=False, is_share=False)
@@ -110,15 +111,16 @@ def test_an_unknown_task_is_compared_by_its_own_metrics(tmp_path: Path) -> None:
     for name, exchange in (("base", True), ("alone", False)):
         stream = segmented(exchange=exchange)
         document = fold(stream).to_dict(digest="", executor="local", wall_seconds=1.0)
-        runs += [collect_run_result(name, seed, document, stream) for seed in range(1, 7)]
+        runs += [
+            collect_run_result(name, seed, make_record(document, stream)) for seed in range(1, 7)
+        ]
     rows = [Variant("base", scenario), Variant("alone", scenario, bound="lower")]
     results = ComparisonResults(rows, runs, "base", reference="base")
     (alone,) = [row for row in results.tables["hd95"] if row.variant == "alone"]
     assert alone.difference is not None
     assert alone.verdict is not None
     assert (alone.difference.mean > 0, alone.verdict.claim) == (True, "worse")
-    (loss,) = results.compute_losses("hd95")
-    assert loss.value > 0
+    assert results.compute_losses("hd95")["alone"].mean > 0
     assert results.runs[0].values["worst_hd95"] == max(
         scores["hd95"] for scores in results.runs[0].test_scores.values()
     )

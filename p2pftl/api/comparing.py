@@ -104,14 +104,14 @@ class Comparison:
     @property
     def report(self) -> Path:
         """The report, an HTML file."""
-        from p2pftl.comparison.compare import HTML_FILE
+        from p2pftl.comparison.output.result_files import HTML_FILE
 
         return self.path / HTML_FILE
 
     @cached_property
     def table(self) -> DataFrame:
         """summary.csv: for each metric and variant the mean, its 95 % interval and the verdict."""
-        from p2pftl.comparison.compare import SUMMARY_CSV
+        from p2pftl.comparison.output.result_files import SUMMARY_CSV
 
         require_extra("pandas", "a table")
         import pandas

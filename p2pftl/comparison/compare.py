@@ -5,33 +5,26 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from p2pftl import codes
 from p2pftl.atomic_write import write_atomically
 from p2pftl.attacks.interfaces import list_attackers
-from p2pftl.comparison.analysis import table
 from p2pftl.comparison.analysis.run_results import (
     ALL_TWINS,
     RunResult,
     TwinSelection,
     collect_run_result,
 )
-from p2pftl.comparison.analysis.table import UNEQUAL_CONDITIONS, ComparisonResults, parse_target
+from p2pftl.comparison.analysis.table import ComparisonResults
+from p2pftl.comparison.analysis.targets import parse_target
 from p2pftl.comparison.bounds import add_bounds, apply_seed
 from p2pftl.comparison.fairness_checks import check_fairness
 from p2pftl.comparison.methods import load_methods
-from p2pftl.comparison.output import (
-    figures,
-    html_report,
-    paper_tables,
-    per_part_results,
-    per_twin_tests,
-)
+from p2pftl.comparison.output import html_report, result_files
 from p2pftl.comparison.output.progress_view import ComparisonProgress
 from p2pftl.comparison.process_pool import FinishedProcess, InProcessPool, RunProcessPool
 from p2pftl.comparison.run_matrix import (
@@ -54,9 +47,7 @@ from p2pftl.comparison.tuning import (
 from p2pftl.cpu_count import count_usable_cores
 from p2pftl.errors import P2pftlError, UsageError, suggest_name
 from p2pftl.learning.config import GIVEN_NETWORK
-from p2pftl.report.figures.folder import remove_figures
-from p2pftl.results import record
-from p2pftl.results.formatting import format_count, format_difference, format_metric
+from p2pftl.results.run_record import load_run
 from p2pftl.runner.run_folder import check_outside_scenario
 from p2pftl.runner.signals import InterruptHandler
 from p2pftl.scenario.methods import METHODS
@@ -65,15 +56,8 @@ from p2pftl.scenario.schema import TuningSection
 from p2pftl.terminal_text import print_text
 
 COMPARISON_FILE = "compare.json"
-HTML_FILE = "compare.html"
-RUNS_CSV = "compare.csv"
-SUMMARY_CSV = "summary.csv"
-SUMMARY_MARKDOWN = "summary.md"
-SUMMARY_LATEX = "summary.tex"
-TWINS_CSV = "twins.csv"
 TUNING_CSV = "tuning.csv"
 TUNING_FOLDER = "tuning"
-PARTS_CSV = "parts.csv"
 DONE, DEGRADED = 0, 3  # exit codes
 SCENARIO_CHANGED = (
     "the run finished, but its scenario is not the planned one: p2pftl was changed meanwhile;"
@@ -160,9 +144,9 @@ def run_comparison(options: ComparisonOptions) -> int:
         except KeyboardInterrupt:
             comparison.interrupted = True
         runs = [
-            _read_run_result(cell, run_summary, selected_twins)
+            collect_run_result(cell.variant, cell.seed, load_run(cell.folder), selected_twins)
             for cell in comparison.all_cells
-            if (run_summary := cell.summary) is not None
+            if cell.summary is not None
         ]
         if not runs:
             return comparison.report_no_runs()
@@ -190,8 +174,10 @@ def run_comparison(options: ComparisonOptions) -> int:
                 if notes and not options.axes
             ),
         )
-        for line in _write_result_files(results, info, out):
+        result_files.write_result_files(results, info, out)
+        for line in result_files.list_terminal_lines(results, info):
             print_text(line)
+        print_text(f"report {out / result_files.HTML_FILE}")
         return comparison.get_exit_code(runs)
 
 
@@ -353,13 +339,6 @@ class _Comparison:
         return self.interrupts.exit_code
 
 
-def _read_run_result(
-    cell: Cell, run_summary: Mapping[str, Any], selected_twins: TwinSelection
-) -> RunResult:
-    events = (event for _, event in record.read_events(cell.folder / record.EVENTS_FILE))
-    return collect_run_result(cell.variant, cell.seed, run_summary, events, selected_twins)
-
-
 def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSelection:
     """Return the twins that --twins or --except select.
 
@@ -439,78 +418,6 @@ def _format_command(options: ComparisonOptions, out: Path) -> str:
     if options.unit == "twins":
         words.append("--unit twins")
     return " ".join([*words, "--out", str(out)])
-
-
-def _write_result_files(
-    results: ComparisonResults, info: html_report.ComparisonInfo, out: Path
-) -> Iterator[str]:
-    """Write the report and the tables, and yield the lines for the terminal.
-
-    Raises:
-        UsageError: E510 if a file cannot be written
-    """
-    contents = {
-        HTML_FILE: html_report.render_comparison_page(results, info),
-        RUNS_CSV: table.format_runs_csv(results),
-        SUMMARY_CSV: table.format_summary_csv(results),
-        SUMMARY_MARKDOWN: paper_tables.format_markdown_tables(results),
-        SUMMARY_LATEX: paper_tables.format_latex_tables(results),
-        figures.CHARTS_FILE: figures.format_charts_json(results, info.metric),
-    }
-    with suppress(OSError):
-        if (out / figures.CHARTS_FILE).read_bytes() != contents[figures.CHARTS_FILE].encode():
-            remove_figures(out)
-    if info.unit == "twins":
-        contents[TWINS_CSV] = per_twin_tests.format_twins_csv(results)
-    if parts_csv := per_part_results.format_parts_csv(results):
-        contents[PARTS_CSV] = parts_csv
-    for name, text in contents.items():
-        try:
-            write_atomically(out / name, text)
-        except OSError as error:
-            raise UsageError(
-                codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written (errno {error.errno})",
-                where=str(out / name),
-                fix="free some space",
-            ) from error
-    yield from _format_headline_table(results)
-    yield from table.summarize_gaps(results.compute_gaps())
-    yield from _format_losses(results)
-    if info.unit == "twins":
-        yield from per_twin_tests.format_twin_tests(results)
-    yield from (f"note {caveat}" for caveat in results.list_caveats())
-    for cell, reason in info.failed.items():
-        yield f"{cell} failed: {reason}"
-    yield f"report {out / HTML_FILE}"
-
-
-def _format_headline_table(results: ComparisonResults) -> Iterator[str]:
-    lead = results.headline_metric
-    rows = results.tables[lead.key]
-    title = f"synthetic test {lead.title}" if results.synthetic else f"test {lead.title}"
-    twins = f" of {results.selected_twins}" if results.selected_twins.names else ""
-    seeds = format_count(len(results.seeds), "seed")
-    yield f"{title}{twins}, {seeds}: mean [95 % interval], difference to {results.baseline}"
-    names = [results.mark_variant(row.variant) for row in rows]
-    width = max(map(len, names))
-    for name, row in zip(names, rows, strict=True):
-        limits = f"[{row.interval[0]:.3f}, {row.interval[1]:.3f}]" if row.interval else ""
-        verdict = "the baseline"
-        if row.difference and row.verdict:
-            verdict = f"{format_difference(row.difference.mean)}  {row.verdict.sentence}"
-        yield f"  {name:<{width}}  {format_metric(row.mean)} {limits:<16} {verdict}".rstrip()
-    if results.unequal_variants:
-        yield f"* {UNEQUAL_CONDITIONS}"
-
-
-def _format_losses(results: ComparisonResults) -> Iterator[str]:
-    lead = results.headline_metric
-    for loss in results.compute_losses(lead.key):
-        limits = f" [{loss.interval[0]:+.3f}, {loss.interval[1]:+.3f}]" if loss.interval else ""
-        yield f"{loss.variant} loses {loss.value:+.3f}{limits} against {results.reference}"
-    for ratio in results.compute_loss_ratios(lead.key):
-        yield ratio.sentence(lead.title, str(results.reference))
 
 
 def _write_comparison_file(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -13,10 +11,12 @@ from statistics import fmean
 from typing import Any
 
 from p2pftl import codes
+from p2pftl.comparison.grid_points import format_grid_point
 from p2pftl.comparison.run_matrix import Cell, Variant
 from p2pftl.errors import ScenarioError
 from p2pftl.metrics import Metric
 from p2pftl.policy_files import copy_policy_files
+from p2pftl.results.table import Table
 from p2pftl.rng import make_generator
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.schema import TuningSection
@@ -102,7 +102,7 @@ def choose_settings(
         sign = 1 if finished[0].trial.metric.higher_is_better else -1
         best = max(finished, key=lambda item: (sign * (item.value or 0.0), -(item.loss or 0.0)))
         results[results.index(best)] = replace(best, chosen=True)
-        words = ", ".join(f"{key} {value}" for key, value in best.trial.point.items())
+        words = format_grid_point(best.trial.point.items())
         tuned.append(
             replace(
                 variant,
@@ -116,13 +116,11 @@ def choose_settings(
 def format_trials_csv(results: Sequence[TrialResult]) -> str:
     """Return the CSV with one line per trial: settings, results, and whether it was chosen."""
     keys = list(dict.fromkeys(key for item in results for key in item.trial.point))
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(["variant", *keys, "validation", "loss", "chosen"])
-    for item in results:
-        values = [item.trial.point.get(key, "") for key in keys]
-        writer.writerow([item.trial.name, *values, item.value, item.loss, int(item.chosen)])
-    return text.getvalue()
+    lines = [
+        [item.trial.name, *map(item.trial.point.get, keys), item.value, item.loss, int(item.chosen)]
+        for item in results
+    ]
+    return Table(["variant", *keys, "validation", "loss", "chosen"], lines).to_csv()
 
 
 def _choose_points(variant: str, tuning: TuningSection) -> list[Point]:

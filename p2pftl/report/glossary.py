@@ -79,7 +79,6 @@ TERMS = {
     "gate": "a twin's test of each update before it merges",
     "variant": "the scenario with some settings changed",
     "bounds": "the local-only baseline, and pooled training with all studies in one place",
-    "bootstrap": "drawing the results again at random, many times, to see how far they scatter",
     "p": "how often chance alone gives a difference this large; below 0.05 it is significant",
     "Holm's method": "raises p, because one of several tests is easily significant by chance",
     "undecided": "no difference is shown; there may still be one",

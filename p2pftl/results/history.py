@@ -121,6 +121,10 @@ class RunHistory:
         last_state: state after the last event
         scores: split -> twin -> values of the headline metric
         test_scores: key of a metric -> twin -> its values on the test set
+        attacker_scores: the same for scripted attackers, who are in no other curve
+        predictions: twin -> what its last model says of the test images, if that is recorded
+        own_predictions: twin -> its classes for the images of its own site, where they differ
+        trainings: each finished local training
         losses: twin -> training losses
         shards: twin -> its last `TwinReady`, with the sizes of its data sets
         training_times: twin -> (start, end) of its local training, virtual seconds
@@ -151,6 +155,10 @@ class RunHistory:
         default_factory=lambda: {"test": defaultdict(list), "validation": defaultdict(list)}
     )
     test_scores: dict[str, Curves] = field(default_factory=dict)
+    attacker_scores: dict[str, Curves] = field(default_factory=dict)
+    predictions: dict[str, events.PredictionsRecorded] = field(default_factory=dict)
+    own_predictions: dict[str, bytes] = field(default_factory=dict)
+    trainings: list[events.TrainingFinished] = field(default_factory=list)
     losses: Curves = field(default_factory=lambda: defaultdict(list))
     shards: dict[str, events.TwinReady] = field(default_factory=dict)
     training_times: dict[str, list[tuple[float, float]]] = field(
@@ -229,6 +237,7 @@ class RunHistory:
 
     def _add_loss(self, event: events.TrainingFinished) -> None:
         self._end_training(event)
+        self.trainings.append(event)
         if event.twin in self.last_state.attackers:
             return
         self.losses[event.twin].append(
@@ -236,20 +245,26 @@ class RunHistory:
         )
 
     def _add_score(self, event: events.Scored) -> None:
-        if event.twin in self.last_state.attackers:  # curves are those of the honest twins
-            return
         if self.last_state.get_participant(event.twin).is_remote:  # tested on other patients
             return
         number = self.last_state.round_number(event.round)
         value = event.metrics.get(self.last_state.headline_metric.key)
-        if value is not None:
+        is_honest = event.twin not in self.last_state.attackers
+        if value is not None and is_honest:
             self.scores.setdefault(event.split, defaultdict(list))[event.twin].append(
                 CurvePoint(event.t, number, float(value))
             )
+        curves = self.test_scores if is_honest else self.attacker_scores
         for key in self.last_state.metrics.keys if event.split == "test" else ():
             if isinstance(score := event.metrics.get(key), int | float):
-                curve = self.test_scores.setdefault(key, {}).setdefault(event.twin, [])
+                curve = curves.setdefault(key, {}).setdefault(event.twin, [])
                 curve.append(CurvePoint(event.t, number, float(score)))
+
+    def _add_predictions(self, event: events.PredictionsRecorded) -> None:
+        self.predictions[event.twin] = event
+
+    def _add_own_predictions(self, event: events.OwnPredictionsRecorded) -> None:
+        self.own_predictions[event.twin] = event.classes
 
     def _add_sent_message(self, event: events.MessageSent) -> None:
         traffic = self.traffic[event.twin]
@@ -428,6 +443,8 @@ _HISTORY_EVENT_HANDLERS: dict[type[Event], Callable[[RunHistory, Any], None]] = 
     events.ExchangeMeasured: RunHistory._add_merge_gain,
     events.Merged: RunHistory._add_merge,
     events.Scored: RunHistory._add_score,
+    events.PredictionsRecorded: RunHistory._add_predictions,
+    events.OwnPredictionsRecorded: RunHistory._add_own_predictions,
     events.RoundDone: RunHistory._add_round_end,
     events.CloudMerged: RunHistory._add_cloud_merge,
     events.CloudMissed: RunHistory._add_cloud_miss,

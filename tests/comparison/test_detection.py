@@ -14,12 +14,14 @@ from p2pftl.comparison.analysis.run_results import (
     RunResult,
     collect_run_result,
 )
-from p2pftl.comparison.analysis.table import ComparisonResults, format_summary_csv, parse_target
+from p2pftl.comparison.analysis.table import ComparisonResults
+from p2pftl.comparison.analysis.targets import parse_target
 from p2pftl.comparison.bounds import add_bounds, apply_seed
-from p2pftl.comparison.compare import ComparisonOptions, _write_result_files
+from p2pftl.comparison.compare import ComparisonOptions
 from p2pftl.comparison.fairness_checks import check_fairness, get_fairness_conditions
 from p2pftl.comparison.output.html_report import ComparisonInfo, render_comparison_page
 from p2pftl.comparison.output.progress_view import ComparisonProgress
+from p2pftl.comparison.output.result_files import format_summary_csv, list_terminal_lines
 from p2pftl.comparison.run_matrix import Cell, Variant, load_variants
 from p2pftl.errors import UsageError
 from p2pftl.events import RunPlanned, Scored
@@ -27,6 +29,7 @@ from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.results.summary import RunSummary
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.tasks.detection.config import DETECTION_METRICS
+from tests.comparison.analysis.test_table import make_record
 from tests.runner.end_to_end.test_detection import SCENARIO
 
 TABLED = (*DETECTION_METRICS.keys, "worst_map_50")
@@ -83,7 +86,7 @@ ABOUT = ComparisonInfo(
 
 
 def test_tables_page_and_terminal_tell_average_precision(
-    results: ComparisonResults, tmp_path: Path
+    results: ComparisonResults,
 ) -> None:
     assert results.metric_names == TABLED
     rows = list(csv.DictReader(io.StringIO(format_summary_csv(results))))
@@ -98,9 +101,9 @@ def test_tables_page_and_terminal_tell_average_precision(
         assert said in text
     assert "Test accuracy" not in text
     assert "AUROC" not in text
-    lines = list(_write_result_files(results, ABOUT, tmp_path))
+    lines = list(list_terminal_lines(results, ABOUT))
     assert lines[0].startswith("synthetic test mAP@0.5, 8 seeds")
-    assert any(line.split()[:2] == ["gossip", "0.645"] for line in lines)
+    assert any(line.split()[:3] == ["gossip", "8", "0.645"] for line in lines)
     assert any(line.startswith("On mAP@0.5, gossip loses") for line in lines)
 
 
@@ -144,7 +147,9 @@ def test_a_course_has_the_weakest_twin_and_the_curves_of_a_detector() -> None:
     for event in events:
         summary(event)
     found = collect_run_result(
-        "gossip", 1, summary.to_dict(digest="", executor="local", wall_seconds=1.0), events
+        "gossip",
+        1,
+        make_record(summary.to_dict(digest="", executor="local", wall_seconds=1.0), events),
     )
     assert found.metrics.leading == DETECTION_METRICS.leading
     assert (found.values["map_75"], found.values["worst_map_50"]) == (
@@ -155,7 +160,7 @@ def test_a_course_has_the_weakest_twin_and_the_curves_of_a_detector() -> None:
     reached = found.find_target_round("map_50", 0.3)
     assert reached is not None
     assert reached.t == 1.0
-    assert [list(row) for row in found.confusion] == [[10, 10], [4, 16]]
+    assert [list(row) for row in found.confusion] == [[5, 5], [2, 8]]
 
 
 def test_stages_stand_on_the_same_footing_and_another_width_does_not(

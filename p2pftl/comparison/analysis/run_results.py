@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from operator import itemgetter
+from itertools import accumulate
+from operator import attrgetter, itemgetter
 from statistics import fmean
 from typing import Any
 
@@ -15,19 +17,12 @@ from p2pftl.comparison.analysis.predictions import (
     RunPredictions,
     join_predictions,
 )
-from p2pftl.events import (
-    Event,
-    OwnPredictionsRecorded,
-    PredictionsRecorded,
-    RunPlanned,
-    Scored,
-    TrainingFinished,
-)
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.results.evaluation.partial_scores import PartialScores, average_twins
-from p2pftl.results.formatting import get_group
 from p2pftl.results.history import CurvePoint, Curves, RunHistory
-from p2pftl.results.summary import average_metrics, read_metrics
+from p2pftl.results.plan_facts import PlanFacts
+from p2pftl.results.run_record import RunRecord
+from p2pftl.results.summary import average_metrics
 from p2pftl.scenario.federation import POOLED_TWIN
 
 OWN_METRICS = tuple(f"own_{metric}" for metric in PREDICTION_METRICS)
@@ -98,7 +93,7 @@ class RunResult:
     Attributes:
         values: value of every metric, of PATIENT_METRICS and of COSTS; None where undefined
         evaluations: evaluations by metric, in the order of the rounds
-        confusion: confusion matrix summed over the twins; rows are true classes
+        confusion: confusion matrix, the mean over the twins; rows are true classes
         status: status of the run, such as "done" or "degraded"
         predictions: predictions for single images, if the run recorded them
         test_scores: last scores of each twin on its test images
@@ -109,6 +104,7 @@ class RunResult:
         epsilon: the most that a twin spent with DP-SGD, 0 without
         data_notes: what the data source left out, changed or guessed
         group: what the split keeps together: "patient", "block" or "image"
+        has_domains: whether each twin has test images of its own
     """
 
     variant: str
@@ -129,6 +125,17 @@ class RunResult:
     epsilon: float = 0.0
     data_notes: tuple[str, ...] = ()
     group: str = "patient"
+    has_domains: bool = False
+
+    def get_value(self, metric: str, part: str | None = None) -> float | None:
+        """Return a metric, or its value for a part such as a structure; None if undefined."""
+        if part is None:
+            return self.values.get(metric)
+        scores = self.partial_scores.get(metric)
+        if scores is None or part not in scores.parts:
+            return None
+        value = float(scores.average(part=part)[0])
+        return None if math.isnan(value) else value
 
     def find_target_round(self, metric: str, target: float) -> Evaluation | None:
         """Return the first of ROUNDS_AT_TARGET consecutive evaluations that reach `target`."""
@@ -146,120 +153,73 @@ class RunResult:
         return self.metrics[metric].best(values) if values else None
 
 
-@dataclass
-class _EventCollector:
-    """Collects the test scores, the predictions and the number of images seen of one run."""
-
-    history: RunHistory = field(default_factory=RunHistory)
-    curves: dict[str, Curves] = field(
-        default_factory=lambda: defaultdict(lambda: defaultdict(list))
-    )
-    images_seen: int = 0
-    steps_over_time: list[tuple[float, int]] = field(default_factory=lambda: [(0.0, 0)])
-    predictions: dict[str, PredictionsRecorded] = field(default_factory=dict)
-    own_classes: dict[str, bytes] = field(default_factory=dict)
-
-    def feed(self, event: Event) -> None:
-        self.history.feed(event)
-        if isinstance(event, TrainingFinished):
-            self.images_seen += event.samples
-            self.steps_over_time.append((event.t, self.steps_over_time[-1][1] + event.steps))
-        elif isinstance(event, PredictionsRecorded):
-            self.predictions[event.twin] = event
-        elif isinstance(event, OwnPredictionsRecorded):
-            self.own_classes[event.twin] = event.classes
-        elif isinstance(event, Scored) and event.split == "test":
-            number = self.history.last_state.round_number(event.round)
-            for metric in self.history.last_state.metrics.keys:
-                if (value := event.metrics.get(metric)) is not None:
-                    self.curves[metric][event.twin].append(
-                        CurvePoint(event.t, number, float(value))
-                    )
-
-
 def collect_run_result(
-    variant: str,
-    seed: int,
-    run_summary: Mapping[str, Any],
-    events: Iterable[Event],
-    selected_twins: TwinSelection = ALL_TWINS,
+    variant: str, seed: int, record: RunRecord, selected_twins: TwinSelection = ALL_TWINS
 ) -> RunResult:
     """Return the result of a finished run.
 
     Args:
-        run_summary: content of its summary.json
-        events: its events, in order
         selected_twins: twins whose results count; costs are always those of the whole run
     """
-    collector = _EventCollector()
-    for event in events:
-        collector.feed(event)
-    plan = collector.history.last_state.plan
-    data = plan.facts.get("data", {}) if plan else {}
+    summary, history, facts = record.summary, record.history, record.facts
     test_scores = {
-        name: twin["test"] for name, twin in run_summary["twins"].items() if name in selected_twins
+        name: twin["test"] for name, twin in summary["twins"].items() if name in selected_twins
     }
     confusions = {
         name: scores["confusion"] for name, scores in test_scores.items() if scores.get("confusion")
     }
-    predictions = None
-    classes_differ = False
-    if plan:
-        predictions = join_predictions(
-            data,
-            len(plan.classes),
-            collector.predictions,
-            confusions,
-            tuple(plan.facts.get("twins", ())),
-            collector.own_classes,
-        )
-        classes_differ = any("classes" in twin for twin in plan.facts.get("twins", {}).values())
-    metrics = read_metrics(run_summary)
-    lead = metrics.leading
+    predictions = join_predictions(
+        facts.data,
+        len(record.classes),
+        history.predictions,
+        confusions,
+        tuple(facts.twins),
+        history.own_predictions,
+    )
+    lead = record.metrics.leading
     lead_values = [
         value for scores in test_scores.values() if (value := scores.get(lead.key)) is not None
     ]
     values: dict[str, float | None] = {
-        **average_metrics(list(test_scores.values()), metrics),
+        **average_metrics(list(test_scores.values()), record.metrics),
         f"worst_{lead.key}": lead.worst(lead_values) if lead_values else None,
         **_compute_patient_metrics(predictions),
-        "bytes_sent": run_summary["bytes_sent"],
-        "virtual_seconds": run_summary["virtual_seconds"],
-        "visits": collector.images_seen,
+        "bytes_sent": summary["bytes_sent"],
+        "virtual_seconds": summary["virtual_seconds"],
+        "visits": sum(training.samples for training in history.trainings),
     }
     evaluations = {}
-    for metric, curves in collector.curves.items():
+    for key in record.metrics.keys:
+        curves = history.test_scores.get(key, {}) | history.attacker_scores.get(key, {})
         selected = {twin: points for twin, points in curves.items() if twin in selected_twins}
-        evaluations[metric] = _average_evaluations(
-            selected, collector.history, collector.steps_over_time
-        )
+        evaluations[key] = _average_evaluations(selected, history)
     return RunResult(
         variant=variant,
         seed=seed,
         values=values,
         evaluations=evaluations,
-        classes=plan.classes if plan else (),
-        confusion=[] if classes_differ else _sum_confusions(list(confusions.values())),
-        synthetic=bool(run_summary["synthetic"]),
-        status=str(run_summary["status"]),
-        test_images=int(data.get("test", 0)),
-        metrics=metrics,
+        classes=record.classes,
+        confusion=[] if facts.has_domains else _average_confusions(list(confusions.values())),
+        synthetic=record.synthetic,
+        status=str(summary["status"]),
+        test_images=int(facts.data.get("test", 0)),
+        metrics=record.metrics,
         predictions=predictions,
         test_scores=test_scores,
-        test_train_ratio=0.0 if run_summary["synthetic"] else _compute_test_train_ratio(plan),
+        test_train_ratio=0.0 if record.synthetic else _compute_test_train_ratio(facts),
         partial_scores=average_twins(test_scores),
-        suspects=frozenset(collector.history.last_state.suspicion.suspects),
-        epsilon=collector.history.last_state.epsilon,
-        data_notes=tuple(run_summary.get("data_notes", ())),
-        group=get_group(data),
+        suspects=frozenset(record.state.suspicion.suspects),
+        epsilon=record.state.epsilon,
+        data_notes=tuple(summary.get("data_notes", ())),
+        group=facts.group,
+        has_domains=facts.has_domains,
     )
 
 
-def _compute_test_train_ratio(plan: RunPlanned | None) -> float:
+def _compute_test_train_ratio(facts: PlanFacts) -> float:
     """Return the number of test images per training image of all twins; 0 if unknown."""
-    facts = plan.facts if plan else {}
-    training = sum(twin.get("train", 0) for twin in facts.get("twins", {}).values())
-    return float(facts.get("data", {}).get("test", 0) / training) if training else 0.0
+    training = sum(twin.train or 0 for twin in facts.twins.values())
+    return float(facts.data.get("test", 0) / training) if training else 0.0
 
 
 def list_tabled_metrics(measured: MetricSet) -> MetricSet:
@@ -286,38 +246,32 @@ def _compute_patient_metrics(predictions: RunPredictions | None) -> dict[str, fl
     }
 
 
-def _average_evaluations(
-    curves: Curves, history: RunHistory, steps_over_time: Sequence[tuple[float, int]]
-) -> list[Evaluation]:
+def _average_evaluations(curves: Curves, history: RunHistory) -> list[Evaluation]:
     """Return the mean over the twins for each round in which at least half of them were scored.
 
     If a round was repeated after a restart, its last result counts.
-
-    Args:
-        curves: scores by twin
-        steps_over_time: time of each training run, and the steps of all twins until then
     """
     rounds: dict[int, dict[str, CurvePoint]] = defaultdict(dict)
     for twin, points in curves.items():
         for point in points:
             rounds[point.round][twin] = point
-    times = [t for t, _ in history.bytes_over_time]
+    total_steps = [0, *accumulate(training.steps for training in history.trainings)]
     evaluations = []
     for number, scored in sorted(rounds.items()):
         if 2 * len(scored) < len(curves):
             continue
         t = max(point.t for point in scored.values())
-        index = bisect_right(times, t)
+        index = bisect_right(history.bytes_over_time, t, key=itemgetter(0))
         bytes_sent = history.bytes_over_time[index - 1][1] if index else 0
         mean = fmean(point.value for point in scored.values())
-        steps = steps_over_time[bisect_right(steps_over_time, t, key=itemgetter(0)) - 1][1]
+        steps = total_steps[bisect_right(history.trainings, t, key=attrgetter("t"))]
         twins = max(1, len(history.last_state.rows))
         evaluations.append(Evaluation(number, t, float(bytes_sent), mean, steps / twins))
     return evaluations
 
 
-def _sum_confusions(matrices: Sequence[Any]) -> list[list[float]]:
+def _average_confusions(matrices: Sequence[Any]) -> list[list[float]]:
+    """Return the mean over the twins, so that each test image counts once."""
     return [
-        [float(sum(cell)) for cell in zip(*rows, strict=True)]
-        for rows in zip(*matrices, strict=True)
+        [fmean(cell) for cell in zip(*rows, strict=True)] for rows in zip(*matrices, strict=True)
     ]

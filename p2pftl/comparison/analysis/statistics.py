@@ -4,42 +4,125 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import lru_cache
+from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.rng import make_generator
+from p2pftl.terminal_text import format_count
 
 CONFIDENCE_LEVEL = 0.95
 ALPHA = 1 - CONFIDENCE_LEVEL
-RANDOM_RESAMPLES = 10_000
 MIN_SEEDS = 3
 """With fewer seeds nothing is claimed."""
-MAX_EXACT_RESAMPLES = 6
-"""Up to this many values all resamples are used (6^6 = 46,656), else random ones."""
+NEGLIGIBLE = 1e-12  # what rounding leaves of a difference between equal numbers
 Floats = npt.NDArray[np.float64]
 Interval = tuple[float, float]
 Claim = Literal["better", "worse", "undecided"]
 
 
-@dataclass(frozen=True)
-class PairedComparison:
-    """Comparison of two methods on the same seeds.
+@dataclass(frozen=True, eq=False)
+class SeedEstimate:
+    """The mean of a metric over seeds, with its uncertainty. Subtract two for a paired difference.
+
+    Its variance is that of the seeds, plus what all seeds have in common because they are tested on
+    the same patients: their covariance (Obuchowski and Rockette 1995, with seeds for readers). Each
+    part has its own quantile of Student's t (Banerjee 1961).
 
     Attributes:
-        seed_count: number of seeds that both methods have
-        interval: 95 % interval of the mean (Student's t); None for fewer than two seeds, or if all
-            differences are equal
-        p_value: two-sided p of the paired t test; None for fewer than two seeds
+        values: one for each seed [seeds], at least one
+        test_train_ratio: test images per training image where the seeds divide the same patients
+            anew, else 0. The variance of the seeds is multiplied by 1/n + test/train instead of 1/n
+            (Nadeau and Bengio 2003, equation 7).
+        resamples: the values with the shared test patients drawn again [seeds, resamples]; None
+            if each seed has other test patients, or nothing is known of them
+        patient_degrees: degrees of freedom of the patients
+        limits: lowest and highest possible value, where the interval ends at the latest
     """
 
-    seed_count: int
-    mean: float
-    interval: Interval | None
-    p_value: float | None
+    values: Floats
+    test_train_ratio: float = 0.0
+    resamples: Floats | None = None
+    patient_degrees: int = 0
+    limits: Interval = (-math.inf, math.inf)
+
+    def __sub__(self, other: SeedEstimate) -> SeedEstimate:
+        both = None
+        if self.resamples is not None and other.resamples is not None:
+            both = self.resamples - other.resamples
+        limits = self.limits[0] - other.limits[1], self.limits[1] - other.limits[0]
+        return replace(self, values=self.values - other.values, resamples=both, limits=limits)
+
+    def __mul__(self, factor: float) -> SeedEstimate:
+        scaled = None if self.resamples is None else factor * self.resamples
+        low, high = sorted(factor * limit if factor else 0.0 for limit in self.limits)
+        return replace(self, values=factor * self.values, resamples=scaled, limits=(low, high))
+
+    @property
+    def seed_count(self) -> int:
+        return len(self.values)
+
+    @property
+    def mean(self) -> float:
+        return float(self.values.mean())
+
+    @property
+    def interval(self) -> Interval | None:
+        """The 95 % interval; None if nothing varies, as with one seed and no resamples."""
+        half_width = self.compute_half_width()
+        low, high = self.mean - half_width, self.mean + half_width
+        return (max(self.limits[0], low), min(self.limits[1], high)) if half_width else None
+
+    @property
+    def p_value(self) -> float | None:
+        """The two-sided p for a mean of 0: the level at which the interval ends there.
+
+        Without resamples this is the t test. None for one seed. If nothing varies, it is the p of
+        the sign test: 2^(1-n), or 1 if all values are 0.
+        """
+        from scipy.special import stdtr
+
+        if self.seed_count < 2:
+            return None
+        if self.interval is None:
+            return 2.0 ** (1 - self.seed_count) if abs(self.mean) > NEGLIGIBLE else 1.0
+        if not self._patient_error:
+            return float(2 * stdtr(self.seed_count - 1, -abs(self.mean) / self._seed_error))
+        low, high = 0.0, 1.0
+        for _ in range(50):
+            level = (low + high) / 2
+            contains_zero = self.compute_half_width(level) > abs(self.mean)
+            low, high = (level, high) if contains_zero else (low, level)
+        return high
+
+    def compute_half_width(self, alpha: float = ALPHA) -> float:
+        """Return half the width of the interval that misses the truth with probability `alpha`."""
+        from scipy.special import stdtrit
+
+        parts = (self._seed_error, self.seed_count - 1), (self._patient_error, self.patient_degrees)
+        return math.hypot(*(error * stdtrit(df, alpha / 2) for error, df in parts if error))
+
+    @cached_property
+    def _seed_error(self) -> float:
+        if np.ptp(self.values) <= NEGLIGIBLE * max(1.0, np.abs(self.values).max()):
+            return 0.0
+        factor = 1 / self.seed_count + self.test_train_ratio
+        return float(self.values.std(ddof=1)) * math.sqrt(factor)
+
+    @cached_property
+    def _patient_error(self) -> float:
+        if self.resamples is None:
+            return 0.0
+        defined = self.resamples[:, ~np.isnan(self.resamples).any(0)]
+        if defined.shape[1] < 2:
+            return 0.0
+        covariances = np.atleast_2d(np.cov(defined))
+        if self.seed_count > 1:  # the rest is in the scatter of the seeds
+            covariances = covariances[~np.eye(self.seed_count, dtype=bool)]
+        error = math.sqrt(max(0.0, covariances.mean()))
+        return error if error > NEGLIGIBLE else 0.0
 
 
 @dataclass(frozen=True)
@@ -48,121 +131,43 @@ class Verdict:
 
     Attributes:
         claim: the conclusion in one word
-        sentence: the conclusion with its reason
+        reason: why it is undecided, if the p value does not tell
     """
 
     claim: Claim
-    sentence: str
+    reason: str = ""
 
 
 @dataclass(frozen=True)
-class GapClosed:
-    """Share of the gap between the lower and the upper bound that a method closes.
+class Ratio:
+    """One difference as a share of another.
 
     Attributes:
-        share: 0 at the lower bound, 1 at the upper bound; None if it is undefined
-        interval: 95 % bootstrap interval over seeds; None if there is none
-        reason: why `share` or `interval` is None
+        share: None if the whole is not above 0
+        interval: 95 % interval; None if it is not shown that the whole is above 0
     """
 
     share: float | None
     interval: Interval | None = None
-    reason: str = ""
 
 
-def bootstrap_mean_interval(values: Sequence[float]) -> Interval | None:
-    """Return the 95 % percentile interval of the mean (Efron 1979); None for fewer than two values.
+def compute_ratio(part: SeedEstimate, whole: SeedEstimate) -> Ratio:
+    """Return the ratio of two means over the same seeds, with the interval of Fieller (1954).
 
-    With 3 to 5 values it is known to be too narrow.
+    It holds each r for which the interval of part - r * whole contains 0.
     """
-    if len(values) < 2:
-        return None
-    resamples = np.asarray(values, np.float64)[draw_resamples(len(values))]
-    return _compute_quantiles(resamples.mean(axis=1))
-
-
-def compute_gap_closed(
-    method: Sequence[float], lower: Sequence[float], upper: Sequence[float]
-) -> GapClosed:
-    """Return (method - lower) / (upper - lower) of the means over the same seeds.
-
-    The three are resampled together. A resample whose upper bound is not above its lower bound has
-    no share; if there are more than 2.5 % of these, there is no interval.
-
-    Args:
-        method: values of the method, one per seed
-        lower: values of the lower bound on the same seeds
-        upper: values of the upper bound on the same seeds
-    """
-    count = len(method)
-    if not count:
-        return GapClosed(None, reason="no seed has all three")
-    rows = np.array([method, lower, upper], np.float64)
-    share = float(_compute_gap_share(rows.mean(axis=1)))
-    if not math.isfinite(share):
-        return GapClosed(None, reason="the upper bound is not above the lower one")
-    if count < 2:
-        return GapClosed(share, reason="one seed has no interval")
-    shares = _compute_gap_share(rows[:, draw_resamples(count)].mean(axis=2))
-    known = shares[np.isfinite(shares)]
-    if len(known) < (1 - ALPHA / 2) * len(shares):
-        return GapClosed(share, reason="the bounds are too close to each other for an interval")
-    return GapClosed(share, _compute_quantiles(known))
-
-
-def compare_paired(
-    values: Sequence[float], baseline: Sequence[float], test_train_ratio: float = 0.0
-) -> PairedComparison:
-    """Compare two methods by their values on the same seeds, in the same order.
-
-    Args:
-        test_train_ratio: see `compute_standard_error`
-
-    Raises:
-        ValueError: if there are no values
-    """
-    if not len(values):
-        raise ValueError("nothing to compare")
-    differences = np.asarray(values, np.float64) - np.asarray(baseline, np.float64)
-    return PairedComparison(
-        len(differences),
-        float(differences.mean()),
-        _compute_t_interval(differences, test_train_ratio),
-        paired_t_test(differences, test_train_ratio),
-    )
-
-
-def compute_standard_error(differences: Floats, test_train_ratio: float) -> float:
-    """Return the standard error of the mean difference.
-
-    Seeds that divide the same patients anew give differences that are not independent. Their
-    variance is multiplied by 1/n + test/train instead of 1/n (Nadeau and Bengio 2003, equation 7).
-
-    Args:
-        differences: one difference per seed, at least two
-        test_train_ratio: size of the test set over that of the training set; 0 where every seed has
-            new patients
-    """
-    return float(differences.std(ddof=1)) * math.sqrt(1 / len(differences) + test_train_ratio)
-
-
-def paired_t_test(
-    differences: Sequence[float] | Floats, test_train_ratio: float = 0.0
-) -> float | None:
-    """Return the two-sided p value of the paired t test for a mean of zero.
-
-    None for fewer than two differences. If all are equal, there is no t, and the result is that of
-    the sign test: 2^(1-n), or 1 if all are zero.
-    """
-    from scipy.special import stdtr
-
-    values = np.asarray(differences, np.float64)
-    if len(values) < 2:
-        return None
-    if _are_equal(values):
-        return 2.0 ** (1 - len(values)) if values.any() else 1.0
-    statistic = abs(values.mean()) / compute_standard_error(values, test_train_ratio)
-    return float(2 * stdtr(len(values) - 1, -statistic))
+    if whole.mean <= NEGLIGIBLE:
+        return Ratio(None)
+    share = part.mean / whole.mean
+    # with r = share + x: (x * whole.mean)^2 <= the squared half width of rest - x * whole
+    rest = part - whole * share
+    of_rest, of_whole = rest.compute_half_width() ** 2, whole.compute_half_width() ** 2
+    mixed = (of_rest + of_whole - (rest - whole).compute_half_width() ** 2) / 2
+    curvature = whole.mean**2 - of_whole
+    if curvature <= 0 or not of_rest:
+        return Ratio(share)
+    root = math.sqrt(mixed**2 + curvature * of_rest)
+    return Ratio(share, (share - (mixed + root) / curvature, share - (mixed - root) / curvature))
 
 
 def wilcoxon_test(differences: Sequence[float] | Floats) -> float:
@@ -189,72 +194,18 @@ def correct_p_values(p_values: Sequence[float | None]) -> list[float | None]:
 
 
 def decide_verdict(
-    comparison: PairedComparison, p_value: float | None, *, higher_is_better: bool = True
+    difference: SeedEstimate, p_value: float | None, *, higher_is_better: bool = True
 ) -> Verdict:
-    """Return the conclusion that `comparison` supports.
+    """Return the conclusion that a difference supports.
 
     Args:
-        p_value: p value of its t test after Holm's correction
+        p_value: its p value after Holm's correction
     """
-    if p_value is None or comparison.seed_count < MIN_SEEDS:
-        seeds = "1 seed" if comparison.seed_count == 1 else f"{comparison.seed_count} seeds"
-        return Verdict("undecided", f"undecided: {seeds} cannot show it")
-    if not comparison.mean and p_value == 1.0:
-        return Verdict("undecided", f"undecided: equal on {comparison.seed_count} seeds")
+    seeds = format_count(difference.seed_count, "seed")
+    if p_value is None or difference.seed_count < MIN_SEEDS:
+        return Verdict("undecided", f"{seeds} cannot show it")
+    if not difference.values.any():
+        return Verdict("undecided", f"equal on {seeds}")
     if p_value >= ALPHA:
-        return Verdict("undecided", f"undecided: p is {_format_p_value(p_value)}")
-    direction: Claim = "better" if (comparison.mean > 0) == higher_is_better else "worse"
-    return Verdict(direction, f"{direction} (p {_format_p_value(p_value)})")
-
-
-@lru_cache
-def draw_resamples(count: int) -> npt.NDArray[np.int64]:
-    """Return the indices [resamples, count] of bootstrap resamples of `count` values.
-
-    All resamples up to MAX_EXACT_RESAMPLES values, else the same RANDOM_RESAMPLES random ones.
-    """
-    if count <= MAX_EXACT_RESAMPLES:
-        return np.indices((count,) * count).reshape(count, -1).T.astype(np.int64)
-    return make_generator(0, "bootstrap", count).integers(count, size=(RANDOM_RESAMPLES, count))
-
-
-def compute_percentile_interval(means: Floats) -> Interval:
-    """Return the 95 % percentile interval of resampled means; NaN values are left out."""
-    return _compute_quantiles(means[~np.isnan(means)])
-
-
-def _compute_quantiles(means: Floats) -> Interval:
-    # few values have a step distribution, which must not be interpolated
-    low, high = np.quantile(means, [ALPHA / 2, 1 - ALPHA / 2], method="inverted_cdf")
-    return float(low), float(high)
-
-
-def _compute_gap_share(rows: Floats) -> Floats:
-    """Return the share of the gap that a method closes; NaN where upper is not above lower.
-
-    Args:
-        rows: means of the method, the lower and the upper bound [3, ...]
-    """
-    method, lower, upper = rows
-    gap = np.where(upper - lower > 1e-12, upper - lower, np.nan)
-    return np.asarray((method - lower) / gap, np.float64)
-
-
-def _are_equal(values: Floats) -> bool:
-    return bool(np.ptp(values) <= 1e-12 * np.abs(values).max())
-
-
-def _compute_t_interval(differences: Floats, test_train_ratio: float) -> Interval | None:
-    from scipy.special import stdtrit
-
-    count = len(differences)
-    if count < 2 or _are_equal(differences):
-        return None
-    quantile = float(stdtrit(count - 1, 1 - ALPHA / 2))
-    half_width = quantile * compute_standard_error(differences, test_train_ratio)
-    mean = float(differences.mean())
-    return mean - half_width, mean + half_width
-
-
-def _format_p_value(value: float) -> str:
-    return f"{value:.3f}" if value >= 0.001 else "below 0.001"
+        return Verdict("undecided")
+    return Verdict("better" if (difference.mean > 0) == higher_is_better else "worse")

@@ -1,4 +1,4 @@
-"""Export the charts of a comparison as figures for a paper.
+"""Make the figures of a comparison, for its page and for a paper.
 
 A comparison saves their numbers beside its page. Computed again from the runs they could differ
 from the page, which depends on options and leaves out runs of an earlier scenario.
@@ -7,137 +7,92 @@ from the page, which depends on options and leaves out runs of an earlier scenar
 from __future__ import annotations
 
 import json
-import textwrap
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from p2pftl import codes
+from p2pftl.comparison.analysis.run_results import Evaluation, RunResult
 from p2pftl.comparison.analysis.table import ComparisonResults
-from p2pftl.comparison.output import chart_data, grids
-from p2pftl.comparison.output.charts import COLOUR_COUNT, ROUND_AXIS, CurvePlot, is_logarithmic
+from p2pftl.comparison.grid_points import format_grid_point, list_grid_axes
+from p2pftl.comparison.output.charts import INTERVAL_BAND, ROUND_AXIS, VariantCurves, VariantMeans
+from p2pftl.comparison.run_matrix import Variant
 from p2pftl.errors import CheckpointError
-from p2pftl.report.figures.curves import DASHES, MAX_MARKERS
-from p2pftl.report.figures.figure import (
-    COLUMN_WIDTH,
-    GREY,
-    PAGE_WIDTH,
-    PALETTE,
-    Figure,
-    collect_figures,
-    make_file_name,
-)
+from p2pftl.report.figures.figure import Figure, collect_figures, make_file_name
 from p2pftl.report.figures.pairs import CONFUSION_LABELS, MatrixChart
-from p2pftl.report.figures.rows import compute_height, label_rows
 from p2pftl.terminal_text import escape_control_characters, format_count
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-
 CHARTS_FILE = "charts.json"
-MARKERS = "osD^vP"
-MAX_COLUMN_NAME = 26  # characters; a chart with longer names of variants is as wide as the page
-
-
-@dataclass(frozen=True)
-class VariantCurves:
-    """A curve with a band for each variant.
-
-    Attributes:
-        curves: colour index, name, and points (x, mean, low, high)
-        y_label: name of the metric
-        band_label: what lies between low and high
-    """
-
-    curves: Sequence[tuple[int, str, Sequence[Sequence[float]]]]
-    x_label: str
-    y_label: str
-    band_label: str
-
-    @property
-    def size(self) -> tuple[float, float]:
-        longest = max(len(name) for _, name, _ in self.curves)
-        return (PAGE_WIDTH, 70.0) if longest > 1.6 * MAX_COLUMN_NAME else (COLUMN_WIDTH, 54.0)
-
-    def list_rows(self) -> Iterator[Sequence[object]]:
-        yield "variant", self.x_label, "mean", "low", "high"
-        for _, name, points in self.curves:
-            for point in points:
-                yield name, *point
-
-    def draw(self, axes: Axes) -> None:
-        from matplotlib.ticker import MaxNLocator
-
-        for index, name, points in self.curves:
-            xs, means, lows, highs = zip(*points, strict=True)
-            colour = PALETTE[index % COLOUR_COUNT]
-            # dashes tell the variants apart in grey print; the space keeps a leading underscore
-            style: dict[str, Any] = {"c": colour, "ls": DASHES[index % len(DASHES)], "lw": 1.1}
-            style["label"] = name and f" {name}"
-            if xs == (0,):  # it sent no bytes
-                axes.axhline(means[0], **style)
-                continue
-            marker = MARKERS[index % len(MARKERS)] if len(xs) <= MAX_MARKERS else ""
-            axes.plot(xs, means, marker=marker, ms=2.5, **style)
-            axes.fill_between(xs, lows, highs, color=colour, alpha=0.13, lw=0)
-        every_point = [point for *_, points in self.curves for point in points]
-        if any(low < high for *_, low, high in every_point):
-            axes.fill([], [], color=GREY, alpha=0.2, lw=0, label=self.band_label)
-        axes.set(xlabel=self.x_label, ylabel=textwrap.fill(self.y_label, 28))
-        axes.grid(axis="y")
-        if self.x_label == ROUND_AXIS:
-            axes.xaxis.set_major_locator(
-                MaxNLocator(7, steps=[1, 2, 5, 10], integer=True, min_n_ticks=1)
-            )
-        elif self.band_label == grids.INTERVAL_BAND and is_logarithmic(
-            [x for x, *_ in every_point]
-        ):
-            axes.set_xscale("log")
-            axes.xaxis.set_major_formatter("{x:g}")
-
-
-@dataclass(frozen=True)
-class VariantMeans:
-    """Seeds, mean and interval of each variant.
-
-    Attributes:
-        rows: colour index, name, mean, 95 % interval or None, and the value of each seed
-        x_label: name of the metric
-    """
-
-    rows: Sequence[tuple[int, str, float, Sequence[float] | None, Sequence[float]]]
-    x_label: str
-
-    @property
-    def size(self) -> tuple[float, float]:
-        is_wide = max(len(name) for _, name, *_ in self.rows) > MAX_COLUMN_NAME
-        return PAGE_WIDTH if is_wide else COLUMN_WIDTH, compute_height(len(self.rows)) + 3
-
-    def list_rows(self) -> Iterator[Sequence[object]]:
-        yield "variant", "series", "value", "low", "high"
-        for _, name, mean, interval, values in self.rows:
-            yield name, "mean", mean, *(interval or (None, None))
-            for value in values:
-                yield name, "seed", value, None, None
-
-    def draw(self, axes: Axes) -> None:
-        ring: dict[str, Any] = {"mfc": "none", "mew": 0.6, "ms": 3.5}
-        for row, (index, _, mean, interval, values) in enumerate(self.rows):
-            colour = PALETTE[index % COLOUR_COUNT]
-            axes.plot(values, [row] * len(values), "o", c=colour, **ring)
-            axes.plot(interval or (mean, mean), (row, row), c=colour, lw=1.2)
-            axes.plot(mean, row, "o", c=colour, ms=4.5)
-        axes.plot([], [], "o", c=GREY, label="seed", **ring)
-        axes.plot([], [], "o", c=GREY, ms=4.5, label="mean")
-        if any(interval for *_, interval, _ in self.rows):
-            axes.plot([], [], c=GREY, lw=1.2, label=grids.INTERVAL_BAND)
-        label_rows(axes, [name for _, name, *_ in self.rows], textwrap.fill(self.x_label, 30))
-
-
 CHART_KINDS: dict[str, Any] = {
     kind.__name__: kind for kind in (VariantCurves, VariantMeans, MatrixChart)
 }
+MAX_CURVES = 12  # more curves in one chart cannot be distinguished
+MAX_CURVE_POINTS = 120
+# end of the name of a figure -> name of its x axis, and the x of an evaluation
+CURVE_AXES: dict[str, tuple[str, Callable[[Evaluation], float]]] = {
+    "": (ROUND_AXIS, lambda evaluation: float(evaluation.round)),
+    "_by_steps": ("optimizer steps of a twin", lambda evaluation: evaluation.steps),
+    "_by_time": ("virtual time, s", lambda evaluation: evaluation.t),
+    "_by_bytes": ("megabytes sent by all", lambda evaluation: evaluation.bytes / 1e6),
+}
+Point = tuple[float, float, float, float]  # x, mean, low, high
+
+
+class ComparisonCharts(NamedTuple):
+    """The figures of a comparison; those that it does not have are None or empty."""
+
+    means: Figure | None
+    grid: Figure | None
+    curves: dict[str, Figure]
+    matrices: dict[str, Figure]
+
+
+def build_charts(results: ComparisonResults, metric: str) -> ComparisonCharts:
+    """Return the figures, not yet drawn; `metric` is that of the first learning curves."""
+    label = f"Test {results.headline_metric.title}"
+    rows = [
+        (index, results.mark_variant(row.variant), row.mean, row.interval, row.values)
+        for index, row in enumerate(results.tables[results.headline_metric.key])
+        if row.mean is not None
+    ]
+    return ComparisonCharts(
+        Figure(f"{label} of each variant", VariantMeans(rows, label)) if rows else None,
+        _build_number_axis_figure(results),
+        {
+            name: Figure(f"{chart.y_label} by {chart.x_label}", chart)
+            for name, chart in _list_learning_curves(results, metric)
+            if chart.curves
+        },
+        dict(_list_confusion_matrices(results)),
+    )
+
+
+def combine_curves(
+    runs: Sequence[RunResult], metric: str, get_x: Callable[[Evaluation], float]
+) -> list[Point]:
+    """Return mean, lowest and highest value of the seeds, from where all have a value.
+
+    At each x, the last value of every seed counts.
+    """
+    curves = [
+        sorted((get_x(item), item.round, item.value) for item in evaluations)
+        for run in runs
+        if (evaluations := run.evaluations.get(metric))
+    ]
+    first = max((curve[0][0] for curve in curves), default=0.0)
+    xs = sorted({x for curve in curves for x, _, _ in curve if x >= first})
+    if len(xs) > MAX_CURVE_POINTS:
+        xs = np.linspace(first, xs[-1], MAX_CURVE_POINTS).tolist()
+    points = []
+    for x in xs:
+        values = [curve[bisect_right(curve, (x + 1e-9, math.inf)) - 1][2] for curve in curves]
+        points.append((x, fmean(values), min(values), max(values)))
+    return points
 
 
 def format_charts_json(results: ComparisonResults, metric: str) -> str:
@@ -147,17 +102,20 @@ def format_charts_json(results: ComparisonResults, metric: str) -> str:
         notes.append("some runs missing")
     notes += [str(results.selected_twins)] * bool(results.selected_twins.names)
     unequal = ["* unequal conditions"] * bool(results.unequal_variants)
-    charts = [
+    charts = build_charts(results, metric)
+    first = (f"{results.headline_metric.key}_by_variant", charts.means), ("grid", charts.grid)
+    entries = [
         {
             "name": make_file_name(name),
-            "title": title,
-            "note": ", ".join(notes if isinstance(chart, MatrixChart) else notes + unequal),
-            "kind": type(chart).__name__,
-            "content": asdict(chart),
+            "title": figure.title,
+            "note": ", ".join(notes if name in charts.matrices else notes + unequal),
+            "kind": type(figure.chart).__name__,
+            "content": vars(figure.chart),
         }
-        for name, title, chart in _list_charts(results, metric)
+        for name, figure in (*first, *charts.curves.items(), *charts.matrices.items())
+        if figure
     ]
-    return json.dumps(charts, ensure_ascii=False) + "\n"
+    return json.dumps(entries, ensure_ascii=False) + "\n"
 
 
 def list_comparison_figures(folder: Path) -> dict[str, Figure]:
@@ -181,43 +139,72 @@ def list_comparison_figures(folder: Path) -> dict[str, Figure]:
         ) from error
 
 
-def _list_charts(
+def _list_learning_curves(
     results: ComparisonResults, metric: str
-) -> Iterator[tuple[str, str, VariantMeans | VariantCurves | MatrixChart]]:
-    lead, colours = results.headline_metric, chart_data.assign_colours(results)
-    rows = [
-        (
-            colours[row.variant],
-            results.mark_variant(row.variant),
-            row.mean,
-            row.interval,
-            row.values,
-        )
-        for row in results.tables[lead.key]
-        if row.mean is not None
-    ]
-    if rows:
-        label = f"Test {lead.title}"
-        yield f"{lead.key}_by_variant", f"{label} of each variant", VariantMeans(rows, label)
-    if plot := grids.build_number_axis_plot(results):
-        yield "grid", plot.heading, _convert_plot(results, plot, plot.title, grids.INTERVAL_BAND)
-    for value, plot in grids.build_grid_plots(results, metric).items():
-        label = f"Test {results.metrics[metric].title}, {plot.title}"
-        yield f"{metric}_at_{value}", plot.heading, _convert_plot(results, plot, label)
-    for name, plot in chart_data.build_learning_plots(results, metric).items():
-        yield name, plot.heading, _convert_plot(results, plot, plot.title)
-    for name, (cells, classes) in chart_data.average_confusions(results).items():
-        classes = [escape_control_characters(each) for each in classes]
-        chart = MatrixChart(cells, classes, classes, CONFUSION_LABELS, "counts")
-        yield f"confusion_{name}", f"Confusion matrix of {name}", chart
+) -> Iterator[tuple[str, VariantCurves]]:
+    """Yield `metric` over each axis, and the other metrics over the rounds.
+
+    A large grid has instead one chart of `metric` for each value of its first axis.
+    """
+
+    def make_chart(
+        lines: Sequence[tuple[str, Variant]], key: str, ending: str = "", place: str = ""
+    ) -> VariantCurves:
+        x_label, get_x = CURVE_AXES[ending]
+        curves = [
+            (index, name, points)
+            for index, (name, row) in enumerate(lines)
+            if (points := combine_curves(results.list_runs(row.name), key, get_x))
+        ]
+        return VariantCurves(curves, x_label, f"Test {results.metrics[key].title}{place}")
+
+    points = [row for row in results.variants if len(row.grid_point) > 1]
+    if len(points) > MAX_CURVES:
+        for first in dict.fromkeys(row.grid_point[0] for row in points):
+            chosen = [row for row in points if row.grid_point[0] == first]
+            lines = [(format_grid_point(row.grid_point[1:]), row) for row in chosen]
+            yield (
+                f"{metric}_at_{first[1]}",
+                make_chart(lines, metric, place=f", {format_grid_point([first])}"),
+            )
+        return
+    lines = [(results.mark_variant(row.name), row) for row in results.finished_variants]
+    yield from ((metric + ending, make_chart(lines, metric, ending)) for ending in CURVE_AXES)
+    yield from ((key, make_chart(lines, key)) for key in results.metric_names if key != metric)
 
 
-def _convert_plot(
-    results: ComparisonResults, plot: CurvePlot, y_label: str, band: str = "lowest to highest seed"
-) -> VariantCurves:
-    curves = [
-        (index, results.mark_variant(curve.variant), curve.points)
-        for index, curve in plot.bands
-        if curve.points
-    ]
-    return VariantCurves(curves, plot.x_label, y_label, band)
+def _build_number_axis_figure(results: ComparisonResults) -> Figure | None:
+    """Return the leading metric over the last axis of numbers, a line for each other point."""
+    points = [row for row in results.finished_variants if row.grid_point]
+    axes = list_grid_axes(points)
+    keys = [key for key, values in axes.items() if len(values) > 1 and all(map(_is_number, values))]
+    rows = {row.variant: row for row in results.tables[results.headline_metric.key]}
+    lines: dict[str, list[Point]] = {}
+    for point in points if keys else ():
+        row, others = rows[point.name], dict(point.grid_point)
+        x = float(others.pop(keys[-1]))
+        if row.mean is not None:
+            line = lines.setdefault(format_grid_point(others.items()), [])
+            line.append((x, row.mean, *(row.interval or (row.mean, row.mean))))
+    if not 0 < len(lines) <= MAX_CURVES:
+        return None
+    curves = [(index, name, sorted(line)) for index, (name, line) in enumerate(lines.items())]
+    label = f"Test {results.headline_metric.title}"
+    return Figure(f"{label} by {keys[-1]}", VariantCurves(curves, keys[-1], label, INTERVAL_BAND))
+
+
+def _list_confusion_matrices(results: ComparisonResults) -> Iterator[tuple[str, Figure]]:
+    """Yield the confusion matrix of each variant, as the mean over its twins and seeds."""
+    for name in results.runs_by_variant:
+        if runs := [run for run in results.list_runs(name) if run.confusion]:
+            cells = np.mean([run.confusion for run in runs], axis=0).tolist()
+            classes = [escape_control_characters(each) for each in runs[0].classes]
+            chart = MatrixChart(cells, classes, classes, CONFUSION_LABELS, "counts")
+            yield f"confusion_{name}", Figure(f"Confusion matrix of {name}", chart)
+
+
+def _is_number(text: str) -> bool:
+    try:
+        return math.isfinite(float(text))
+    except ValueError:
+        return False

@@ -6,20 +6,20 @@ import time
 from collections.abc import Callable, Sequence
 from types import TracebackType
 
-from rich.console import Console
+from rich.console import Console, RenderableType
 from rich.live import Live
-from rich.table import Table
-from rich.text import Text
 
 from p2pftl.comparison.process_pool import FinishedProcess
 from p2pftl.comparison.run_matrix import Cell
 from p2pftl.comparison.tuning import average_validation_scores
 from p2pftl.metrics import MetricSet
-from p2pftl.report.terminal.console import TerminalConsole
+from p2pftl.report.terminal.console import TerminalConsole, make_rich_table
+from p2pftl.results import table
 from p2pftl.results.formatting import format_count, format_metric, format_wall_time
 from p2pftl.runner.signals import block_signals
 
 MAX_SEED_COLUMNS = 12
+STATE_STYLES = {"done": "good", "kept": "", "degraded": "warn", "failed": "bad"}
 
 
 class ComparisonProgress:
@@ -127,8 +127,8 @@ class ComparisonProgress:
             return format_metric(average_validation_scores(run_summary, run_summary["metric"]))
         return format_metric(run_summary["mean"].get(run_summary["metric"]))
 
-    def _render_table(self) -> Table:
-        seeds = sorted({cell.seed for cell in self.cells})
+    def _render_table(self) -> RenderableType:
+        seeds = sorted({cell.seed for cell in self.cells})[:MAX_SEED_COLUMNS]
         left = len(self.cells) - len(self.cell_states)
         time_left = ""
         if self.durations and left:
@@ -139,26 +139,20 @@ class ComparisonProgress:
             f" {format_wall_time(self._now() - self._start)}{time_left}; Ctrl-C stops, the same"
             " command continues"
         )
-        table = Table(caption=caption, caption_justify="left", box=None, pad_edge=False)
-        table.add_column(f"{self.split} {self.headline_metric.title}", no_wrap=True)
-        for seed in seeds[:MAX_SEED_COLUMNS]:
-            table.add_column(f"seed {seed}", justify="right", no_wrap=True)
-        for variant in dict.fromkeys(cell.variant for cell in self.cells):
-            table.add_row(
-                variant, *(self._render_cell((variant, seed)) for seed in seeds[:MAX_SEED_COLUMNS])
-            )
-        return table
+        headings = [f"{self.split} {self.headline_metric.title}", *(f">seed {s}" for s in seeds)]
+        rows = [
+            [variant, *(self._render_cell((variant, seed)) for seed in seeds)]
+            for variant in dict.fromkeys(cell.variant for cell in self.cells)
+        ]
+        return make_rich_table(table.Table(headings, rows, caption))
 
-    def _render_cell(self, key: tuple[str, int]) -> Text:
+    def _render_cell(self, key: tuple[str, int]) -> table.Cell:
         if key in self.running:
-            return Text(f"● {format_wall_time(self._now() - self.running[key])}", "cyan")
+            elapsed = format_wall_time(self._now() - self.running[key])
+            return table.Cell(f"● {elapsed}", style="strong")
         state, text = self.cell_states.get(key, ("", "·"))
-        return {
-            "done": Text(text, "green"),
-            "kept": Text(text),
-            "degraded": Text(f"▲ {text}", "yellow"),
-            "failed": Text("✖", "bold red"),
-        }.get(state, Text(text, "dim"))
+        text = {"degraded": f"▲ {text}", "failed": "✖"}.get(state, text)
+        return table.Cell(text, style=STATE_STYLES.get(state, "dim"))
 
 
 def _get_cell_key(cell: Cell) -> tuple[str, int]:

@@ -45,3 +45,16 @@ def make_rich_table(table: Table) -> RichTable:
     for row in table.iterate_cells():
         shown.add_row(*(Text(str(cell), CELL_STYLES.get(cell.style, "")) for cell in row))
     return shown
+
+
+def format_table(table: Table, console: Console | None = None) -> str:
+    """Return a table as `console` would print it; if not given, as plain text.
+
+    Lines are folded only on a terminal, and do not end with spaces.
+    """
+    console = console or TerminalConsole(force_terminal=False, force_jupyter=False)
+    if not console.is_terminal:
+        console.width = 200
+    with console.capture() as capture:
+        console.print(make_rich_table(table))
+    return "".join(f"{line.rstrip()}\n" for line in capture.get().splitlines())

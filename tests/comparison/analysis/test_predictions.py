@@ -22,19 +22,14 @@ from p2pftl.comparison.analysis.predictions import (
     compute_confusion_metrics,
     join_predictions,
 )
-from p2pftl.comparison.analysis.resampling import (
-    BOOTSTRAP_ROUNDS,
-    TwoStageBootstrap,
-    draw_patient_weights,
-    resample_seed_means,
-)
+from p2pftl.comparison.analysis.resampling import Estimator, draw_patient_weights
 from p2pftl.comparison.analysis.run_results import (
     PATIENT_METRICS,
     RunResult,
     TwinSelection,
     collect_run_result,
 )
-from p2pftl.comparison.analysis.statistics import compute_percentile_interval, draw_resamples
+from p2pftl.comparison.analysis.statistics import SeedEstimate
 from p2pftl.events import MAX_PREDICTION_BYTES, Event, RunPlanned, Scored, fits_prediction_limit
 
 # pytest takes a `PredictionsRecorded` in reach for a class of tests
@@ -44,6 +39,7 @@ from p2pftl.results.summary import RunSummary
 from p2pftl.rng import make_generator
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from tests.comparison.analysis.test_table import make_record
 
 RNG = make_generator(21, "answers")
 
@@ -95,7 +91,17 @@ def cell(
         (None,) * len(images.predicted_classes),
     )
     return RunResult(
-        variant, seed, {}, {}, (), (), True, "done", len(right), CLASSIFICATION_METRICS, single
+        variant,
+        seed,
+        {"accuracy": right.mean(), "auroc": 0.5},
+        {},
+        (),
+        (),
+        True,
+        "done",
+        len(right),
+        CLASSIFICATION_METRICS,
+        single,
     )
 
 
@@ -233,14 +239,14 @@ def test_a_course_counts_the_chosen_twins_only() -> None:
     for event in events:
         whole(event)
     document = whole.to_dict(digest="", executor="local", wall_seconds=0.0)
-    everybody = collect_run_result("base", 1, document, events)
+    everybody = collect_run_result("base", 1, make_record(document, events))
     assert (
         everybody.values["accuracy"],
         everybody.values["patient_accuracy"],
         len(everybody.test_scores),
     ) == (0.75, 0.75, 2)
     for chosen in (TwinSelection(("ct-01",), exclude=True), TwinSelection(("ct-02",))):
-        one = collect_run_result("base", 1, document, events, chosen)
+        one = collect_run_result("base", 1, make_record(document, events), chosen)
         assert (
             one.values["accuracy"],
             one.values["worst_accuracy"],
@@ -253,8 +259,7 @@ def test_a_course_counts_the_chosen_twins_only() -> None:
     old = collect_run_result(
         "base",
         1,
-        document,
-        [event for event in events if not isinstance(event, fact.PredictionsRecorded)],
+        make_record(document, [e for e in events if not isinstance(e, fact.PredictionsRecorded)]),
     )
     assert old.predictions is None
     assert {old.values[metric] for metric in PATIENT_METRICS} == {None}
@@ -296,92 +301,54 @@ def test_the_plan_tells_whose_the_images_are_by_numbers_alone(tmp_path: Path) ->
 # ------------------------------------------------------------------ drawing again
 
 
-def test_the_interval_over_one_seed_is_the_plain_bootstrap_over_patients() -> None:
+def estimate(*runs: RunResult) -> SeedEstimate:
+    return Estimator().estimate("accuracy", [runs])[0]
+
+
+def test_the_interval_of_one_seed_is_that_of_its_patients() -> None:
     right = RNG.random(60) < 0.7
-    drawn = TwoStageBootstrap([one := cell(1, right, np.arange(60))]).resample_means(
-        "accuracy", [[one]]
-    )
-    assert drawn is not None
-    low, high = compute_percentile_interval(drawn[0])
-    half = 1.96 * np.sqrt(right.mean() * (1 - right.mean()) / 60)
-    assert (low, high) == pytest.approx((right.mean() - half, right.mean() + half), abs=0.03)
+    half = 2.0 * right.std(ddof=1) / np.sqrt(60)
+    found = estimate(cell(1, right, np.arange(60)))
+    assert found.interval == pytest.approx((right.mean() - half, right.mean() + half), abs=0.01)
 
 
 def test_images_of_a_patient_are_drawn_together() -> None:
     right = np.repeat(RNG.random(20) < 0.6, 5)
     together, apart = (
-        compute_percentile_interval(found[0])
+        estimate(cell(1, right, patients)).compute_half_width()
         for patients in (np.repeat(np.arange(20), 5), np.arange(100))
-        if (
-            found := TwoStageBootstrap([one := cell(1, right, patients)]).resample_means(
-                "accuracy", [[one]]
-            )
-        )
-        is not None
     )
-    assert together[1] - together[0] > 1.8 * (apart[1] - apart[0])
+    assert together > 1.8 * apart
 
 
 def test_a_difference_is_taken_on_the_same_patients() -> None:
     right = RNG.random(40) < 0.5
     better = right.copy()
     better[np.flatnonzero(~right)[:4]] = True
-    cells = [
-        [cell(seed, which, np.arange(40), variant=name) for seed in (1, 2)]
+    runs = [
+        [cell(seed, which, np.arange(40), b"same", name) for seed in (1, 2)]
         for name, which in (("a", right), ("b", better))
     ]
-    drawn = TwoStageBootstrap([one for row in cells for one in row]).resample_means(
-        "accuracy", cells
-    )
-    assert drawn is not None
-    assert ((drawn[1] - drawn[0]) >= 0).all()
-    assert (
-        compute_percentile_interval(drawn[1] - drawn[0])[1]
-        < 0.2
-        < np.diff(compute_percentile_interval(drawn[0]))[0]
-    )
+    first, second = Estimator().estimate("accuracy", runs)
+    assert 0.08 < (second - first).compute_half_width() < 0.11 < first.compute_half_width()
 
 
-def test_patients_common_to_all_seeds_are_drawn_once_and_seeds_do_not_make_them_more() -> None:
+def test_more_seeds_do_not_make_their_shared_patients_more() -> None:
     right = RNG.random(50) < 0.7
-    widths = []
-    for tests in ([b"same"] * 6, [f"{seed}".encode() for seed in range(6)]):
-        cells = [cell(seed, right, np.arange(50), test) for seed, test in enumerate(tests)]
-        found = TwoStageBootstrap(cells).resample_means("accuracy", [cells])
-        assert found is not None
-        widths.append(np.diff(compute_percentile_interval(found[0]))[0])
-    assert widths[0] > 2 * widths[1]
+    runs = [cell(seed, right, np.arange(50), b"same") for seed in range(6)]
+    assert estimate(*runs).interval == pytest.approx(estimate(runs[0]).interval)
 
 
-def test_patients_cannot_be_drawn_where_answers_lack_or_images_differ() -> None:
-    one, two = (
-        cell(1, np.ones(8, bool), np.arange(8), b"x"),
-        cell(1, np.ones(8, bool), np.arange(8), b"y", "other"),
-    )
-    both = TwoStageBootstrap([one, two])
-    assert both.resample_means("accuracy", [[one], [two]]) is None
-    assert both.resample_means("accuracy", [[one], [replace(two, predictions=None)]]) is None
-    assert both.resample_means("auroc", [[one]]) is None
-    assert both.resample_means("accuracy", [[]]) is None
-    assert both.resample_means("accuracy", [[one]]).tolist() == [[1.0] * BOOTSTRAP_ROUNDS]  # type: ignore[union-attr]
-
-
-def test_seeds_alone_are_drawn_as_before() -> None:
-    found = resample_seed_means([[0.1, 0.2, 0.6]])
-    assert found is not None
-    assert found.shape == (1, len(draw_resamples(3)))
-    assert found.mean() == pytest.approx(0.3)
-    assert resample_seed_means([[0.1]]) is None
-    assert resample_seed_means([[]]) is None
-
-
-def test_draws_are_the_same_again_and_keep_the_number_of_patients() -> None:
-    assert (draw_patient_weights((0,) * 7, 1).sum(1) == 7).all()
-    assert (draw_patient_weights((0,) * 7, 1) != draw_patient_weights((0,) * 7, 2)).any()
+def test_patients_are_not_drawn_where_answers_lack_or_images_differ() -> None:
+    one, two = (cell(seed, np.arange(8) < 5, np.arange(8)) for seed in (1, 2))
+    assert estimate(one).resamples is not None
+    assert estimate(one, two).resamples is None
+    assert estimate(replace(one, predictions=None)).resamples is None
+    assert Estimator().estimate("auroc", [[one]])[0].resamples is None
 
 
 def test_patients_are_drawn_within_their_site() -> None:
-    drawn = draw_patient_weights((0, 1, 0, 1, 1), 1)
+    drawn = draw_patient_weights((0, 1, 0, 1, 1))
     assert (drawn[:, [0, 2]].sum(1) == 2).all()
     assert (drawn[:, [1, 3, 4]].sum(1) == 3).all()
 
@@ -392,21 +359,3 @@ def test_a_twin_is_judged_on_the_patients_of_its_own_site() -> None:
     )
     found = RunPredictions(images, images, 0, b"", (0, 0, 1, 1), (0, 1))
     assert found.compute_own_metrics(np.ones((1, 4)))["accuracy"] == [(1.0 + 0.5) / 2]
-
-
-def test_the_interval_covers_the_truth_about_as_often_as_it_says() -> None:
-    """Seeds with levels of their own, patients within: 8 seeds of 40, true accuracy 0.7.
-
-    Percentile intervals are a little short.
-    """
-    rng, inside = make_generator(4, "coverage"), 0
-    for _ in range(60):
-        levels = np.clip(rng.normal(0.7, 0.08, 8), 0, 1)
-        cells = [
-            cell(seed, rng.random(40) < level, np.arange(40)) for seed, level in enumerate(levels)
-        ]
-        found = TwoStageBootstrap(cells).resample_means("accuracy", [cells])
-        assert found is not None
-        low, high = compute_percentile_interval(found[0])
-        inside += low <= 0.7 <= high
-    assert inside >= 51

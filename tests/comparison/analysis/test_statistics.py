@@ -9,14 +9,12 @@ import pytest
 from scipy import stats
 
 from p2pftl.comparison.analysis.statistics import (
-    PairedComparison,
-    bootstrap_mean_interval,
-    compare_paired,
-    compute_gap_closed,
+    Ratio,
+    SeedEstimate,
+    Verdict,
+    compute_ratio,
     correct_p_values,
     decide_verdict,
-    draw_resamples,
-    paired_t_test,
     wilcoxon_test,
 )
 from p2pftl.rng import make_generator
@@ -24,6 +22,14 @@ from p2pftl.rng import make_generator
 SAMPLES = [
     make_generator(3, "sample", count).normal(0.3, 1.0, count) for count in (2, 3, 4, 5, 7, 10)
 ]
+
+
+def estimate(*values: float) -> SeedEstimate:
+    return SeedEstimate(np.array(values))
+
+
+def compare_paired(values, baseline, test_train_ratio: float = 0.0) -> SeedEstimate:
+    return SeedEstimate(np.array(values), test_train_ratio) - estimate(*baseline)
 
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=len)
@@ -50,23 +56,6 @@ def test_wilcoxon_ranks_ties_alike_and_leaves_zeros_out() -> None:
     assert wilcoxon_test([0.1 + 0.01 * k for k in range(8)]) == 2**-7
 
 
-@pytest.mark.parametrize("sample", SAMPLES, ids=len)
-def test_bootstrap_agrees_with_scipys(sample: np.ndarray) -> None:
-    expected = stats.bootstrap(
-        (sample,), np.mean, method="percentile", n_resamples=20_000, rng=np.random.default_rng(1)
-    ).confidence_interval
-    assert bootstrap_mean_interval(sample) == pytest.approx(
-        tuple(expected), abs=0.04 * np.ptp(sample)
-    )
-
-
-def test_few_values_are_resampled_in_every_way() -> None:
-    assert sorted(map(tuple, draw_resamples(2))) == [(0, 0), (0, 1), (1, 0), (1, 1)]
-    assert len({tuple(row) for row in draw_resamples(4)}) == 4**4
-    assert bootstrap_mean_interval([1.0, 1.0, 1.0]) == (1.0, 1.0)
-    assert bootstrap_mean_interval([0.4]) is None
-
-
 def test_holm_is_the_example_of_the_textbook_and_leaves_what_is_unknown() -> None:
     assert correct_p_values([0.01, 0.04, 0.03, 0.005]) == pytest.approx([0.03, 0.06, 0.06, 0.02])
     assert correct_p_values([0.04, None, 0.01]) == [pytest.approx(0.04), None, pytest.approx(0.02)]
@@ -83,35 +72,35 @@ def test_holm_is_never_below_nor_beyond_bonferroni_and_keeps_the_order() -> None
     assert np.all(np.diff(np.array(adjusted, float)[np.argsort(chances)]) >= 0)
 
 
-def test_equal_differences_are_judged_by_their_signs() -> None:
-    assert paired_t_test([0.1, 0.1, 0.1]) == 0.25
-    assert paired_t_test([0.0, 0.0]) == 1.0
-    assert paired_t_test([0.3]) is None
+def test_equal_differences_have_no_interval_and_are_judged_by_their_signs() -> None:
+    assert estimate(0.1, 0.1, 0.1).interval is estimate(0.3).interval is None
+    assert estimate(0.1, 0.1, 0.1).p_value == 0.25
+    assert estimate(0.0, 0.0).p_value == 1.0
+    assert estimate(0.3).p_value is None
 
 
-def test_nothing_cannot_be_compared() -> None:
-    with pytest.raises(ValueError, match="nothing"):
-        compare_paired([], [])
+def test_shared_patients_widen_the_interval_and_p_agrees_with_it() -> None:
+    values = np.array([0.10, 0.11, 0.12])
+    patients = make_generator(1, "patients").normal(0, 0.05, 4000)
+    found = SeedEstimate(values, 0.0, values[:, None] + patients, 1000)
+    over_seeds = stats.t.ppf(0.975, 2) * stats.sem(values)
+    assert found.compute_half_width() == pytest.approx(np.hypot(over_seeds, 0.098), rel=0.03)
+    assert found.compute_half_width(found.p_value) == pytest.approx(found.mean)
 
 
-def test_gap_closed_of_known_bounds() -> None:
-    lower, upper = [0.5, 0.6, 0.55], [0.9, 1.0, 0.95]
-    half = [0.7, 0.8, 0.75]
-    found = compute_gap_closed(half, lower, upper)
-    assert (found.share, found.interval) == (pytest.approx(0.5), pytest.approx((0.5, 0.5)))
-    assert compute_gap_closed(lower, lower, upper).share == pytest.approx(0.0)
-    assert compute_gap_closed(upper, lower, upper).share == pytest.approx(1.0)
+def test_the_interval_of_a_ratio_ends_where_the_t_test_rejects_it() -> None:
+    part, whole = estimate(0.1, 0.16, 0.12, 0.2), estimate(0.3, 0.35, 0.4, 0.38)
+    found = compute_ratio(part, whole)
+    assert found.interval[0] < found.share == pytest.approx(0.58 / 1.43)
+    assert found.interval[1] > found.share
+    for limit in found.interval:
+        assert stats.ttest_rel(part.values, limit * whole.values).pvalue == pytest.approx(0.05)
 
 
-def test_without_a_gap_there_is_no_share_of_it() -> None:
-    assert compute_gap_closed([0.7], [0.8], [0.8]) == compute_gap_closed([0.1], [0.8], [0.7])
-    assert "not above" in compute_gap_closed([0.7], [0.8], [0.8]).reason
-    near = compute_gap_closed([0.7, 0.7, 0.7], [0.5, 0.6, 0.7], [0.7, 0.6, 0.6])
-    assert near.share is not None
-    assert near.interval is None
-    assert "too close" in near.reason
-    assert compute_gap_closed([], [], []).share is None
-    assert compute_gap_closed([0.7], [0.5], [0.9]).interval is None
+def test_a_ratio_needs_a_whole_that_is_shown_to_be_above_zero() -> None:
+    assert compute_ratio(estimate(0.1), estimate(-0.1)) == Ratio(None)
+    assert compute_ratio(estimate(0.1), estimate(0.2)) == Ratio(0.5)
+    assert compute_ratio(estimate(0.1, 0.1, 0.1), estimate(0.1, 0.2, 0.3)).interval is None
 
 
 def test_a_verdict_says_better_or_worse_when_the_test_does() -> None:
@@ -121,14 +110,14 @@ def test_a_verdict_says_better_or_worse_when_the_test_does() -> None:
     assert decide_verdict(down, down.p_value).claim == "worse"
     assert decide_verdict(up, up.p_value, higher_is_better=False).claim == "worse"
     mixed = compare_paired([1.0, 0.0] * 4 + [0.5], [0.0, 1.0] * 4 + [0.4])
-    assert decide_verdict(mixed, mixed.p_value).sentence == "undecided: p is 0.974"
+    assert decide_verdict(mixed, mixed.p_value) == Verdict("undecided")
 
 
 def test_one_seed_and_equal_results_are_undecided() -> None:
     one = compare_paired([0.9], [0.1])
-    assert decide_verdict(one, one.p_value).sentence == "undecided: 1 seed cannot show it"
-    same = PairedComparison(3, 0.0, (0.0, 0.0), 1.0)
-    assert decide_verdict(same, 1.0).sentence == "undecided: equal on 3 seeds"
+    assert decide_verdict(one, one.p_value) == Verdict("undecided", "1 seed cannot show it")
+    same = estimate(0.0, 0.0, 0.0)
+    assert decide_verdict(same, 1.0) == Verdict("undecided", "equal on 3 seeds")
 
 
 def test_overlapping_training_sets_widen_the_interval_as_nadeau_and_bengio_say() -> None:

@@ -22,23 +22,18 @@ from p2pftl.comparison.analysis.run_results import (
     TwinSelection,
     collect_run_result,
 )
-from p2pftl.comparison.analysis.table import (
-    ComparisonResults,
-    format_runs_csv,
-    format_summary_csv,
-    parse_target,
-    summarize_gaps,
-)
-from p2pftl.comparison.output.charts import (
-    build_curve_band,
-    draw_learning_curves,
-    format_stroke_style,
-)
+from p2pftl.comparison.analysis.statistics import Verdict
+from p2pftl.comparison.analysis.table import ComparisonResults
+from p2pftl.comparison.analysis.targets import measure_target_times, parse_target
+from p2pftl.comparison.output.figures import build_charts, combine_curves
 from p2pftl.comparison.output.html_report import ComparisonInfo, render_comparison_page
+from p2pftl.comparison.output.result_files import format_runs_csv, format_summary_csv
 from p2pftl.comparison.run_matrix import Variant, load_variants
 from p2pftl.errors import UsageError
 from p2pftl.events import RoundDone, Scored, TrainingFinished
 from p2pftl.learning.config import CLASSIFICATION_METRICS
+from p2pftl.results.history import build_history
+from p2pftl.results.run_record import RunRecord
 from p2pftl.results.summary import RunSummary
 from p2pftl.rng import make_generator
 from p2pftl.scenario.load import load_scenario
@@ -59,6 +54,15 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> Scenario:
         encoding="utf-8",
     )
     return load_scenario(file)
+
+
+def make_record(summary, events) -> RunRecord:
+    return RunRecord(Path(), summary, build_history((0.0, event) for event in events))
+
+
+def read_text(page: str) -> str:
+    """Return the text of a sound page, with "|" in place of its tags."""
+    return re.sub(r"(\s*<[^>]+>\s*)+", "|", " ".join(sound(page).split()))
 
 
 def make_run_result(
@@ -121,7 +125,7 @@ def test_a_course_is_the_fold_of_a_runs_events_and_summary() -> None:
     for event in events:
         whole(event)
     document = whole.to_dict(digest="", executor="local", wall_seconds=0.0)
-    found = collect_run_result("base", 3, document, events)
+    found = collect_run_result("base", 3, make_record(document, events))
     assert (found.variant, found.seed, len(found.test_scores), found.synthetic) == (
         "base",
         3,
@@ -152,7 +156,7 @@ def test_a_course_is_the_fold_of_a_runs_events_and_summary() -> None:
         for row in twin["test"]["confusion"]
         for cell in row
     ]
-    assert sum(map(sum, found.confusion)) == sum(cells)
+    assert sum(map(sum, found.confusion)) == pytest.approx(sum(cells) / 4)  # each image once
 
 
 def test_a_target_is_reached_when_it_is_held_and_not_by_one_lucky_evaluation() -> None:
@@ -197,7 +201,7 @@ def test_with_eight_seeds_of_one_sign_three_rows_are_decided(scenario: Scenario)
 
 def test_five_equal_differences_decide_nothing(scenario: Scenario) -> None:
     for row in results(scenario, range(1, 6)).tables["accuracy"]:
-        assert row.verdict is None or row.verdict.sentence == "undecided: p is 0.188"
+        assert (row.verdict, row.p_value) in ((None, None), (Verdict("undecided"), 0.1875))
 
 
 def test_less_of_a_cost_is_better(scenario: Scenario) -> None:
@@ -212,7 +216,6 @@ def test_the_gap_is_that_between_the_bounds(scenario: Scenario) -> None:
         "base": pytest.approx(2 / 3),
         "fedavg": pytest.approx(1 / 3),
     }
-    assert summarize_gaps(found.compute_gaps())[0].startswith("base closes 67 % of the gap")
     assert results(scenario, bounds=False).compute_gaps() == {}
 
 
@@ -231,7 +234,7 @@ def test_a_missing_run_leaves_its_seed_out_of_the_pairs_only(scenario: Scenario)
 def test_arrivals_count_who_did_not_arrive(scenario: Scenario) -> None:
     found = {
         (one.variant, one.target): one
-        for one in results(scenario).measure_target_times("accuracy", 0.74)
+        for one in measure_target_times(results(scenario), "accuracy", 0.74)
     }
     base, local = found["base", "0.74"], found["local", "0.74"]
     assert (base.reached, base.runs, base.rounds) == (5, 8, 3)
@@ -291,7 +294,7 @@ def test_the_page_is_sound_and_says_what_matters(scenario: Scenario) -> None:
     for said in (
         "synthetic data",
         "base closes 67 % of the gap",
-        "worse (p ",
+        ">worse<",
         "does 3 rounds instead of 4",
         "5 of 8",
         "not in 4",
@@ -299,8 +302,21 @@ def test_the_page_is_sound_and_says_what_matters(scenario: Scenario) -> None:
         "p2pftl compare x.yaml",
     ):
         assert said in text, said
-    assert text.count('class="chart-title"') == 5
+    assert text.count('role="img"') == 1 + 2 + 4  # means, curves, matrices
+    first_screen = text[text.index("<main>") : text.index("<nav")]
+    assert (first_screen.count("<dt>"), first_screen.count("<svg")) == (4, 1)
+    assert "fedavg and local are worse; pooled is better." in read_text(text)
+    assert {f'id="{link[1:]}"' in text for link in re.findall('<a href="([^"]*)', text)} == {True}
+    assert "p2pftl report base/seed-1" in text
     assert len(re.findall(r'aria-label="Confusion matrix of ', text)) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.charts
+def test_the_charts_of_the_page_are_drawn(scenario: Scenario) -> None:
+    page = render_comparison_page(results(scenario, (1, 2, 3)), ABOUT)
+    texts = {text.strip() for text in re.findall("<text[^>]*>([^<]*)", page)}
+    assert texts >= {"95 % interval", "lowest to highest seed", "predicted class", *LEVELS}
 
 
 def test_the_page_says_who_attacked_and_who_was_suspected(scenario: Scenario) -> None:
@@ -312,8 +328,7 @@ def test_the_page_says_who_attacked_and_who_was_suspected(scenario: Scenario) ->
     runs = [make_run_result(row.name, seed, 0.7) for row in rows for seed in (1, 2)]
     runs[1] = replace(runs[1], epsilon=7.5)
     runs[3] = replace(runs[3], suspects=frozenset({"ct-01", "ct-03"}), status="degraded")
-    page = sound(render_comparison_page(ComparisonResults(rows, runs, "base"), ABOUT))
-    text = re.sub(r"(<[^>]+>)+", "|", page)
+    text = read_text(render_comparison_page(ComparisonResults(rows, runs, "base"), ABOUT))
     assert (
         "|base|none|update filter, weighted_mean|0 of 0|0|epsilon 7.5 per patient|0 of 2|" in text
     )
@@ -333,7 +348,7 @@ def test_the_page_stands_with_one_seed_without_bounds_and_with_failures(scenario
     assert "one seed" in text
     assert "1 seed cannot show it" in text
     assert "E304 &lt;too few&gt;" in text
-    assert "no significant difference for" in text
+    assert "No difference to it is shown for" in text
 
 
 def answered(variant: str, seed: int, share: float) -> RunResult:
@@ -365,7 +380,7 @@ def answered(variant: str, seed: int, share: float) -> RunResult:
             images,
             persons,
             0,
-            b"%d" % seed,
+            b"same",
             (0,) * images.patient_count,
             (None,) * len(images.predicted_classes),
         ),
@@ -384,13 +399,13 @@ def test_patients_and_chosen_twins_and_losses_are_on_the_page_and_in_the_table(
     found = ComparisonResults(rows, cells, "base", TwinSelection(("ct-01",), exclude=True), "calm")
     table = {row.variant: row for row in found.tables["patient_accuracy"]}
     against = table["unguarded"]
-    assert against.resampled_patients
+    assert against.varied == "seeds and patients"
     assert against.difference is not None
-    assert against.difference_interval is not None
+    assert against.difference.interval is not None
     assert (
-        against.difference_interval[0]
+        against.difference.interval[0]
         < against.difference.mean
-        < against.difference_interval[1]
+        < against.difference.interval[1]
         < 0
     )
     assert against.interval is not None
@@ -398,10 +413,10 @@ def test_patients_and_chosen_twins_and_losses_are_on_the_page_and_in_the_table(
     text = sound(render_comparison_page(found, ABOUT))
     for said in (
         "all twins except ct-01",
-        "Accuracy by patient (all twins except ct-01)",
+        "Accuracy by patient",
         "Loss against calm",
         "Is that at most half? Yes.",
-        "over the seeds and, within each, the test patients",
+        "interval over seeds and patients",
     ):
         assert said in text, said
     lines = {
@@ -432,20 +447,27 @@ def test_a_bundle_holds_the_last_value_of_every_seed() -> None:
         two,
         evaluations={"accuracy": [replace(at, t=at.t + 5) for at in two.evaluations["accuracy"]]},
     )
-    points = build_curve_band("base", [one, later], "accuracy", lambda at: at.t).points
+    points = combine_curves([one, later], "accuracy", lambda at: at.t)
     assert [point[0] for point in points] == [15, 20, 25, 30, 35, 40, 45]
     assert points[0][2:] == pytest.approx((0.21, 0.22))
     assert points[-1][2:] == pytest.approx((0.51, 0.52))
-    assert build_curve_band("base", [], "accuracy", lambda at: at.t).points == ()
+    assert combine_curves([], "accuracy", lambda at: at.t) == []
 
 
-def test_who_sends_nothing_is_a_level_line_at_its_end() -> None:
-    silent = build_curve_band(
-        "local", [make_run_result("local", 1, 0.6, bytes=0)], "accuracy", lambda at: at.bytes
-    )
-    assert [point[:2] for point in silent.points] == [(0.0, pytest.approx(0.61))]
-    assert "local" in draw_learning_curves("Test accuracy", "megabytes", [(0, silent)])
+def test_who_sends_nothing_is_a_level_line_at_its_end(scenario: Scenario) -> None:
+    figure = build_charts(results(scenario, [1]), "accuracy").curves["accuracy_by_bytes"]
+    (line,) = [line for line in figure.draw().axes[0].lines if line.get_label() == " local"]
+    assert line.get_ydata() == pytest.approx([0.61, 0.61])
 
 
-def test_many_variants_look_different() -> None:
-    assert len({format_stroke_style(index) for index in range(18)}) == 18
+def test_three_seeds_have_students_interval_which_ends_at_1(scenario: Scenario) -> None:
+    runs = [make_run_result("base", seed, level) for seed, level in enumerate((0.8, 0.89, 0.98))]
+    found = ComparisonResults([Variant("base", scenario)], runs, "base")
+    assert found.tables["accuracy"][0].interval == pytest.approx((0.9 - 0.24841, 1.0), abs=1e-5)
+
+
+def test_the_interval_of_a_difference_of_shares_ends_at_1(scenario: Scenario) -> None:
+    levels = {"base": (0.2, 0.6), "other": (0.7, 0.5)}
+    runs = [make_run_result(name, seed, levels[name][seed]) for name in levels for seed in (0, 1)]
+    found = ComparisonResults([Variant(name, scenario) for name in levels], runs, "base")
+    assert found.tables["accuracy"][1].difference.interval == (-1.0, 1.0)

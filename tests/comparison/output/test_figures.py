@@ -1,13 +1,12 @@
 """The charts of a comparison as files for a paper."""
 
-import re
-
 import pytest
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from p2pftl.comparison.compare import COMPARISON_FILE, HTML_FILE, _write_result_files
+from p2pftl.comparison.compare import COMPARISON_FILE
 from p2pftl.comparison.output.figures import CHARTS_FILE, list_comparison_figures
+from p2pftl.comparison.output.result_files import HTML_FILE, write_result_files
 from tests.comparison.analysis.test_table import ABOUT, results, scenario
 from tests.comparison.output.test_grids import AXES, swept
 from tests.report.figures.test_figures import (
@@ -22,7 +21,7 @@ __all__ = ["scenario"]
 def write(compared, folder):
     """Write the files of a comparison, and return its page and its figures."""
     (folder / COMPARISON_FILE).touch()
-    list(_write_result_files(compared, ABOUT, folder))
+    write_result_files(compared, ABOUT, folder)
     return (folder / HTML_FILE).read_text("utf-8"), list_comparison_figures(folder)
 
 
@@ -31,7 +30,7 @@ def test_every_chart_of_the_page_is_a_figure_with_the_numbers_of_the_runs(scenar
     compared.unequal_variants = frozenset({"pooled"})
     page, figures = write(compared, tmp_path)
     assert_every_chart_is_a_figure(page, figures)
-    assert page.count('role="img"') == len(figures)
+    assert page.count('role="img"') == len(figures) - 2  # not by steps and by time
     assert figures["accuracy"].note == "synthetic data, 3 seeds, * unequal conditions"
     last = [row for row in read_rows(figures["accuracy"], tmp_path) if row["variant"] == "base"][-1]
     assert list(last.values()) == ["base", "4", "0.82", "0.81", "0.83"]
@@ -49,11 +48,13 @@ def test_every_chart_of_a_large_grid_is_a_figure(tmp_path):
     assert_readable(figures["grid"])
 
 
-@pytest.mark.parametrize("axis", ["training.lr=0.001,0.01,0.1", "twins.ct-01.hu_offset=-4,0,4"])
-def test_powers_of_ten_and_negative_values_lie_evenly_on_the_axis(tmp_path, axis):
-    page, _ = write(swept(tmp_path, [axis])[1], tmp_path)
-    line = re.search(r'at the end</title><path d="([^"]*)', page)[1]
-    assert [float(x) for x in re.findall(r"[ML](\S+) ", line)] == [44, 274, 504]
+@pytest.mark.parametrize(
+    ("axis", "scale"),
+    [("training.lr=0.001,0.01,0.1", "log"), ("twins.ct-01.hu_offset=-4,0,4", "linear")],
+)
+def test_powers_of_ten_and_negative_values_lie_evenly_on_the_axis(tmp_path, axis, scale):
+    _, figures = write(swept(tmp_path, [axis])[1], tmp_path)
+    assert figures["grid"].draw().axes[0].get_xscale() == scale
 
 
 def test_the_command_writes_them_and_they_go_when_the_results_change(scenario, tmp_path):

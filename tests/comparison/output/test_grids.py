@@ -4,13 +4,13 @@ curves in each drawing.
 
 from __future__ import annotations
 
-import re
 from itertools import product
 from pathlib import Path
 
 from p2pftl.comparison.analysis.run_results import Evaluation, RunResult
 from p2pftl.comparison.analysis.table import ComparisonResults
-from p2pftl.comparison.output.grids import MAX_CURVES, render_grid_section
+from p2pftl.comparison.output.figures import MAX_CURVES, build_charts
+from p2pftl.comparison.output.tables import build_grid_table
 from p2pftl.comparison.run_matrix import Variant, expand_grid
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from tests.comparison.test_run_matrix import TINY
@@ -52,12 +52,7 @@ def swept(folder: Path, axes: list[str]) -> tuple[list[Variant], ComparisonResul
 
 def test_every_point_stands_in_its_row_and_column(tmp_path: Path) -> None:
     rows, results = swept(tmp_path, AXES)
-    page = render_grid_section(results, "accuracy", "accuracy")
-    table = page[page.index("<tbody>") : page.index("</tbody>")]
-    cells = [
-        [re.sub("<[^>]*>", "", cell) for cell in re.findall("<td.*?</td>", line)]
-        for line in re.findall("<tr>.*?</tr>", table)
-    ]
+    cells = [[cell.text for cell in line] for line in build_grid_table(results).iterate_cells()]
     assert [line[:2] for line in cells] == [
         list(pair) for pair in product(["iid", "dirichlet, alpha 0.5"], ["4 and 1", "2 and 2"])
     ]
@@ -68,21 +63,23 @@ def test_every_point_stands_in_its_row_and_column(tmp_path: Path) -> None:
 def test_each_value_of_the_first_axis_has_a_drawing_of_its_own(tmp_path: Path) -> None:
     rows, results = swept(tmp_path, AXES)
     assert len(rows) > MAX_CURVES
-    page = render_grid_section(results, "accuracy", "accuracy")
-    assert page.count("<figure") == 1 + 2  # one over the number of twins
-    # once in the key, once in each drawing
-    assert page.count("rounds and training.epochs 4 and 1, topology.twins 3") >= 3
+    curves = build_charts(results, "accuracy").curves
+    assert list(curves) == ["accuracy_at_iid", "accuracy_at_dirichlet, alpha 0.5"]
+    first, second = ([line[:2] for line in figure.chart.curves] for figure in curves.values())
+    assert first == second  # a colour means the same in both
+    assert first[0] == (0, "rounds and training.epochs 4 and 1, topology.twins 3")
 
 
 def test_results_are_drawn_over_the_size_of_a_fault(tmp_path: Path) -> None:
     _, results = swept(tmp_path, ["transfer=full,head", "links.loss=0,0.1,0.3"])
-    page = render_grid_section(results, "accuracy", "accuracy")
-    assert "Test accuracy by links.loss" in page
-    assert page.count("transfer full") >= 2
-    _, results = swept(tmp_path, ["links.loss=0,0.1,0.3"])
-    assert "by links.loss" in render_grid_section(results, "accuracy", "accuracy")
+    figure = build_charts(results, "accuracy").grid
+    assert figure.title == "Test accuracy by links.loss"
+    assert [row[:2] for row in figure.to_table().rows] == list(
+        product(["transfer full", "transfer head"], [0, 0.1, 0.3])
+    )
 
 
 def test_one_axis_is_no_grid(tmp_path: Path) -> None:
     _, results = swept(tmp_path, AXES[:1])
-    assert render_grid_section(results, "accuracy", "accuracy") == ""
+    assert not build_grid_table(results)
+    assert build_charts(results, "accuracy").grid is None

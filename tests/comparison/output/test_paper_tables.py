@@ -7,8 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from p2pftl.comparison.analysis.table import ComparisonResults, format_summary_csv
-from p2pftl.comparison.output.paper_tables import format_latex_tables, format_markdown_tables
+from p2pftl.comparison.analysis.table import ComparisonResults
+from p2pftl.comparison.output.result_files import (
+    format_latex_tables,
+    format_markdown_tables,
+    format_summary_csv,
+)
 from p2pftl.comparison.run_matrix import Variant
 from tests.comparison.analysis.test_table import make_run_result
 
@@ -54,8 +58,8 @@ def test_captions_claim_no_more_than_was_done():
     assert latex.count("on synthetic data") == latex.count(r"\caption") > 1
     one_seed = format_markdown_tables(compare([1], synthetic=False))
     assert "synthetic" not in one_seed
-    assert "bootstrap" not in one_seed
-    assert "| undecided |" in one_seed
+    assert "interval" not in one_seed
+    assert "| undecided (1 seed cannot show it) |" in one_seed
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ import pytest
 from p2pftl.comparison.analysis.run_results import RunResult
 from p2pftl.comparison.analysis.table import ComparisonResults
 from p2pftl.comparison.output.html_report import ComparisonInfo, render_comparison_page
-from p2pftl.comparison.output.per_part_results import format_parts_csv
+from p2pftl.comparison.output.result_files import format_parts_csv
 from p2pftl.comparison.run_matrix import Variant, load_variants
 from p2pftl.results.evaluation.partial_scores import PartialScores, average_twins
 from p2pftl.tasks.segmentation.policy import SEGMENTATION_METRICS
@@ -83,12 +83,10 @@ def test_each_structure_has_an_interval_over_patients(results: ComparisonResults
     ]
     liver = rows["liver", "gossip"]
     assert float(liver["mean"]) == pytest.approx(0.825)
-    assert 0.74 < float(liver["low"]) < 0.79 < 0.86 < float(liver["high"]) < 0.91
+    half = 2.365 * np.std(LIVER, ddof=1) / np.sqrt(8)  # Student's t of the eight patients
+    assert float(liver["high"]) == pytest.approx(0.825 + half, abs=0.005)
     # every patient gains the same, so nothing of the difference is left to chance
-    assert float(liver["low_difference"]) == pytest.approx(0.05)
-    assert float(liver["high_difference"]) == pytest.approx(0.05)
-    assert float(rows["tumour", "gossip"]["low_difference"]) == 0
-    assert rows["liver", "alone"]["low_difference"] is None
+    assert liver["low_difference"] == rows["liver", "alone"]["low_difference"] == ""
 
 
 def test_the_page_shows_them_and_the_mean_is_drawn_over_patients_too(
@@ -98,9 +96,9 @@ def test_the_page_shows_them_and_the_mean_is_drawn_over_patients_too(
         "organs", "comparison", "dice", None, {}, {}, "p2pftl compare organs.yaml"
     )
     text = render_comparison_page(results, info)
-    assert "Every structure" in text
-    assert "0.82* " in text or "0.83* " in text
-    assert all(row.resampled_patients for row in results.tables["dice"])
+    assert "Dice of every structure" in text
+    assert "0.825" in text
+    assert all(row.varied == "seeds and patients" for row in results.tables["dice"])
 
 
 def test_the_page_names_variants_with_degraded_runs(results: ComparisonResults) -> None:

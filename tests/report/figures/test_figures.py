@@ -138,7 +138,6 @@ def test_no_kind_of_drawing_was_added_without_a_figure():
         )
     }
     assert counts == {
-        "comparison/output/charts.py": 3,  # curves, means, and the keys of the legend
         "report/charts/svg.py": 5,  # curves, twins, traffic, matrices, labels
         "report/html.py": 1,  # make_svg itself
         "report/pages/exchange_gains_section.py": 1,

@@ -10,6 +10,7 @@ import pytest
 
 from p2pftl.comparison.analysis.run_results import collect_run_result
 from p2pftl.data.cohort import Shard
+from p2pftl.results.run_record import load_run
 from tests.runs import Ran, here, write_scenario
 
 SKEWED: dict[str, Any] = {
@@ -61,7 +62,7 @@ def test_intervals_of_own_patients_are_drawn_from_answers_with_the_own_prior(
     ran = run_skewed(tmp_path, training={**SKEWED["training"], "own_prior": True})
     reported = ran.summary["mean"]["own_accuracy"]
     assert reported > run_skewed(tmp_path / "plain").summary["mean"]["own_accuracy"]
-    predictions = collect_run_result("base", 3, ran.summary, ran.events()).predictions
+    predictions = collect_run_result("base", 3, load_run(ran.folder)).predictions
     assert predictions is not None
     everyone_once = np.ones((1, predictions.by_image.patient_count))
     assert predictions.compute_own_metrics(everyone_once)["accuracy"] == pytest.approx([reported])

@@ -7,22 +7,25 @@ from __future__ import annotations
 import csv
 import io
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 from scipy import stats
 
+from p2pftl.comparison.analysis import per_twin_tests
 from p2pftl.comparison.analysis.run_results import COST_METRICS, RunResult
 from p2pftl.comparison.analysis.table import ComparisonResults
-from p2pftl.comparison.output import per_twin_tests
 from p2pftl.comparison.output.html_report import ComparisonInfo, render_comparison_page
+from p2pftl.comparison.output.result_files import format_twins_csv, list_terminal_lines
 from p2pftl.comparison.run_matrix import Variant
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.tasks.encoder.config import UNIVERSAL_METRICS
 
 TWINS = [f"d{k}" for k in range(8)]
+BY_TWINS = ComparisonInfo("x", "comparison", "probe", None, {}, {}, "", "twins")
 LEVELS = {"base": 0.70, "near": 0.70, "far": 0.50}
 
 
@@ -60,6 +63,7 @@ def make_probe_result(variant: str, seed: int, probes: Mapping[str, float]) -> R
         UNIVERSAL_METRICS,
         None,
         each,
+        has_domains=True,
     )
 
 
@@ -102,7 +106,7 @@ def test_the_test_is_wilcoxons_over_the_twins_with_holm_over_the_rows(file: Path
     )
     assert found["far"].p_value == pytest.approx(2 / 2**8)
     assert found["far"].corrected_p == pytest.approx(2 * 2 / 2**8)
-    assert (found["far"].claim, found["near"].claim) == ("worse", "undecided")
+    assert (found["far"].verdict.claim, found["near"].verdict.claim) == ("worse", "undecided")
     assert found["far"].difference == pytest.approx(-0.2)
 
 
@@ -119,15 +123,21 @@ def test_page_terminal_and_csv_tell_the_same(file: Path) -> None:
     assert "Over the twins" not in render_comparison_page(
         found, ComparisonInfo("x", "comparison", "probe", None, {}, {}, "")
     )
-    assert "<h2>Confusion</h2>" not in html  # classes of their own are not added up
-    lines = list(csv.DictReader(io.StringIO(per_twin_tests.format_twins_csv(found))))
+    assert ">Confusion</h2>" not in html  # classes of their own are not added up
+    lines = list(csv.DictReader(io.StringIO(format_twins_csv(found))))
     far = [line for line in lines if (line["metric"], line["variant"]) == ("probe", "far")]
     assert {line["twin"] for line in far} == set(TWINS)
     assert {line["verdict"] for line in far} == {"worse"}
-    assert any("far  -0.200  worse" in line for line in per_twin_tests.format_twin_tests(found))
-    assert per_twin_tests.render_twin_section(found).count("the baseline") == len(
-        {line["metric"] for line in lines}
-    )
+    printed = [" ".join(line.split()) for line in list_terminal_lines(found, BY_TWINS)]
+    assert "far -0.200 0.008 0.016 worse" in printed
+
+
+def test_twins_with_the_same_test_images_are_not_tested(file: Path) -> None:
+    found = results(file)
+    runs = [replace(run, has_domains=False) for run in found.runs]
+    shared = ComparisonResults(found.variants, runs, "base")
+    _, far = per_twin_tests.compare_over_twins(shared, "probe")
+    assert (len(far.pairs), far.p_value, far.verdict.claim) == (8, None, "undecided")
 
 
 def turns(file: Path, **tuned: list[float]) -> ComparisonResults:
@@ -161,7 +171,7 @@ def test_left_out_in_turn_other_encoders_are_compared_with_the_universal_one_ove
     }
     assert start.p_value == pytest.approx(2 / 2**8)
     assert average.difference == pytest.approx(-0.05)
-    assert (start.claim, average.claim) == ("worse", "worse")
+    assert (start.verdict.claim, average.verdict.claim) == ("worse", "worse")
 
 
 def test_few_labels_are_tabled_share_by_share(file: Path) -> None:
@@ -178,8 +188,7 @@ def test_few_labels_are_tabled_share_by_share(file: Path) -> None:
         {"initial encoder": -0.1, "untrained encoder": 0.0, "cloud average": 0.0}
     )
     assert any(
-        "fine-tuned with 10% of the labels" in line
-        for line in per_twin_tests.format_twin_tests(found)
+        "fine-tuned with 10% of the labels" in line for line in list_terminal_lines(found, BY_TWINS)
     )
 
 

@@ -5,19 +5,16 @@ Further seeds of a twin are no further twins, so a twin's value is its mean over
 
 from __future__ import annotations
 
-import csv
-import io
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
 from p2pftl.comparison.analysis.run_results import RunResult
-from p2pftl.comparison.analysis.statistics import ALPHA, Claim, correct_p_values, wilcoxon_test
+from p2pftl.comparison.analysis.statistics import ALPHA, Verdict, correct_p_values, wilcoxon_test
 from p2pftl.comparison.analysis.table import ComparisonResults
 from p2pftl.comparison.run_matrix import Variant
 from p2pftl.data.sources.domains import Domains
-from p2pftl.report.html import escape_text, make_html_table, make_tag
-from p2pftl.results.formatting import NO_VALUE, format_count, format_difference, format_metric
+from p2pftl.results.formatting import format_count
 from p2pftl.tasks.interfaces import ModelScores
 
 
@@ -29,8 +26,8 @@ class PerTwinTest:
         metric: key of the metric
         pairs: value of the variant and of the baseline by twin, each a mean over the seeds
         difference: mean of variant minus baseline; None without a twin
-        p_value: two-sided p value of Wilcoxon's signed-rank test; None without a twin
-        corrected_p: p value after Holm's correction over the rows; None without a twin
+        p_value: two-sided p value of Wilcoxon's signed-rank test; None without a test
+        corrected_p: p value after Holm's correction over the rows; None without a test
         title: name of a measure on a domain that was left out; empty for a metric of the run
     """
 
@@ -45,30 +42,24 @@ class PerTwinTest:
     title: str = ""
 
     @property
-    def claim(self) -> Claim:
-        if self.corrected_p is None or self.corrected_p >= ALPHA or not self.difference:
-            return "undecided"
-        return "better" if (self.difference > 0) == self.higher_is_better else "worse"
-
-    @property
-    def sentence(self) -> str:
-        """The claim with its reason."""
+    def verdict(self) -> Verdict:
+        if not self.pairs:
+            return Verdict("undecided", "no twin has results of both")
         if self.corrected_p is None:
-            return "undecided: no twin has results of both"
-        p_value = _format_optional_p(self.corrected_p)
-        if self.claim != "undecided":
-            return f"{self.claim} (p {p_value})"
-        smallest_p = 2.0 ** (1 - len(self.pairs))
-        if smallest_p < ALPHA:
-            return f"undecided: p is {p_value}"
-        return (
-            f"undecided: {format_count(len(self.pairs), 'twin')} cannot show it"
-            f" (smallest possible p {_format_optional_p(smallest_p)})"
-        )
+            return Verdict("undecided", "all twins have the same test images")
+        if self.corrected_p < ALPHA and self.difference:
+            return Verdict("better" if (self.difference > 0) == self.higher_is_better else "worse")
+        if 2.0 ** (1 - len(self.pairs)) >= ALPHA:
+            return Verdict("undecided", f"{format_count(len(self.pairs), 'twin')} cannot show it")
+        return Verdict("undecided")
 
 
 def compare_over_twins(results: ComparisonResults, metric: str) -> list[PerTwinTest]:
-    """Compare every variant with the baseline over the twins and seeds that both have."""
+    """Compare every variant with the baseline over the twins and seeds that both have.
+
+    Twins with the same test images are not tested: each image would count once for every twin.
+    """
+    is_independent = results.metrics[metric].test == "own" or results.runs[0].has_domains
     baseline_runs = results.runs_by_variant[results.baseline]
     tests = []
     for row in results.variants:
@@ -83,6 +74,7 @@ def compare_over_twins(results: ComparisonResults, metric: str) -> list[PerTwinT
             _average_twins_over_seeds([variant_runs[seed] for seed in seeds], metric),
             _average_twins_over_seeds([baseline_runs[seed] for seed in seeds], metric),
         )
+        test = test if is_independent else replace(test, p_value=None)
         tests.append(replace(test, higher_is_better=results.metrics[metric].higher_is_better))
     return _correct_twin_tests(tests)
 
@@ -143,89 +135,6 @@ def build_twin_tables(results: ComparisonResults) -> list[list[PerTwinTest]]:
     return [rows for rows in tables if any(row.pairs for row in rows)]
 
 
-def format_twin_tests(results: ComparisonResults) -> Iterator[str]:
-    """Yield the lines for the terminal."""
-    for rows in build_twin_tables(results):
-        metric = rows[0].metric
-        if metric != results.headline_metric.key and not rows[0].title:
-            continue
-        title = rows[0].title or results.headline_metric.title
-        yield (
-            f"{title} over {format_count(len(rows[0].pairs), 'twin')}, differences to"
-            f" {rows[0].baseline}, Wilcoxon's signed-rank test:"
-        )
-        for row in rows:
-            yield f"  {row.variant}  {format_difference(row.difference)}  {row.sentence}"
-
-
-def render_twin_section(results: ComparisonResults) -> str:
-    """Return the section of the report, with the value of every twin."""
-    text = (
-        "Each twin's value is its mean over the seeds. Differences are tested over the twins by"
-        " Wilcoxon's signed-rank test, exact and two-sided, and corrected over the rows by Holm's"
-        " method. n twins cannot give a p below 2^(1-n)."
-    )
-    return make_tag(
-        "section",
-        make_tag("h2", "Over the twins"),
-        make_tag("p", text, class_="hint"),
-        *(_render_twin_table(results, rows) for rows in build_twin_tables(results)),
-    )
-
-
-def _render_twin_table(results: ComparisonResults, rows: Sequence[PerTwinTest]) -> str:
-    metric, baseline = rows[0].metric, rows[0].baseline
-    twins = sorted({twin for row in rows for twin in row.pairs})
-    baseline_values = {twin: pair[1] for row in rows for twin, pair in row.pairs.items()}
-    heads = (
-        "variant",
-        *(f">{twin}" for twin in twins),
-        ">difference",
-        ">p",
-        ">Holm\u00a0p",
-        "verdict",
-    )
-    baseline_cells = [format_metric(baseline_values.get(twin)) for twin in twins]
-    cells = [[escape_text(baseline), *baseline_cells, "", "", "", "the baseline"]]
-    for row in rows:
-        values = [
-            format_metric(row.pairs[twin][0]) if twin in row.pairs else NO_VALUE for twin in twins
-        ]
-        cells.append(
-            [
-                escape_text(row.variant),
-                *values,
-                format_difference(row.difference),
-                escape_text(_format_optional_p(row.p_value)),
-                escape_text(_format_optional_p(row.corrected_p)),
-                escape_text(row.sentence),
-            ]
-        )
-    title = rows[0].title.capitalize() or results.metrics[metric].heading
-    return make_tag("h3", escape_text(title)) + make_html_table(heads, cells, "verdicts")
-
-
-def format_twins_csv(results: ComparisonResults) -> str:
-    """Return the CSV with one line per metric, variant and twin.
-
-    A line has the values of the variant and the baseline (means over the seeds), then the test of
-    the variant over all twins.
-    """
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    head = "metric variant baseline twin value baseline_value twins difference p p_holm verdict"
-    writer.writerow(head.split())
-    for rows in build_twin_tables(results):
-        for row in rows:
-            test = (len(row.pairs), row.difference, row.p_value, row.corrected_p, row.claim)
-            for twin, pair in sorted(row.pairs.items()):
-                line = (row.metric, row.variant, row.baseline, twin, *pair, *test)
-                writer.writerow(
-                    [f"{cell:.10g}" if isinstance(cell, float) else cell for cell in line]
-                )
-    return text.getvalue()
-
-
 def _average_twins_over_seeds(runs: Sequence[RunResult], metric: str) -> dict[str, float]:
     """Return the mean over the runs for each twin that has the metric in all of them."""
     twins = set.intersection(*(set(run.test_scores) for run in runs)) if runs else set()
@@ -261,9 +170,3 @@ def _run_wilcoxon_test(
 def _correct_twin_tests(rows: Sequence[PerTwinTest]) -> list[PerTwinTest]:
     p_values = correct_p_values([row.p_value for row in rows])
     return [replace(row, corrected_p=p) for row, p in zip(rows, p_values, strict=True)]
-
-
-def _format_optional_p(value: float | None) -> str:
-    if value is None:
-        return ""
-    return "below 0.001" if value < 0.001 else f"{value:.3f}"
