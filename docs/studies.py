@@ -11,21 +11,20 @@ from __future__ import annotations
 import argparse
 import csv
 import json
-import tempfile
 from collections.abc import Sequence
-from importlib.resources import files
 from pathlib import Path
 from statistics import fmean
-from types import SimpleNamespace
 
-from pictures import photograph
+from matplotlib import style
+from matplotlib.figure import Figure
 
 from p2pftl.comparison.analysis.run_results import RunResult, collect_run_result
-from p2pftl.comparison.output import charts
-from p2pftl.comparison.output.chart_data import CURVE_AXES
-from p2pftl.results import record
+from p2pftl.comparison.output.charts import INTERVAL_BAND, VariantCurves, VariantMeans
+from p2pftl.comparison.output.figures import CURVE_AXES, combine_curves
+from p2pftl.report.figures.figure import MM_PER_INCH, STYLE, Chart
+from p2pftl.results.run_record import load_run
 
-WIDTH, PANEL, CURVES_HEIGHT = 1200, 380, 380  # pixels
+PANEL_WIDTH, DPI = 75, 150  # mm; pixels per inch
 FAULTS = {"absent": "% of twins absent", "outage": "% of rounds without server", "cut": "links cut"}
 
 
@@ -43,11 +42,13 @@ def read_run_summaries(folder: Path, variant: str) -> dict[Path, dict]:
 
 def read_runs(folder: Path, variant: str) -> list[RunResult]:
     """Return the results of every seed of a variant."""
-    runs = []
-    for run, summary in read_run_summaries(folder, variant).items():
-        events = (event for _, event in record.read_events(run / record.EVENTS_FILE))
-        runs.append(collect_run_result(variant, summary["seed"], summary, events))
-    return runs
+    summaries = read_run_summaries(folder, variant).items()
+    return [collect_run_result(variant, each["seed"], load_run(run)) for run, each in summaries]
+
+
+def read_estimate(line: dict[str, str]) -> list[float]:
+    """Return mean, low and high of a line of summary.csv; the mean thrice without an interval."""
+    return [float(line[key] or line["mean"]) for key in ("mean", "low", "high")]
 
 
 def format_cell(line: dict[str, str]) -> str:
@@ -55,11 +56,13 @@ def format_cell(line: dict[str, str]) -> str:
     mean = float(line["mean"])
     if line["metric"] == "bytes_sent":
         return f"{mean / 1e6:.1f}"
-    if not line["t_low"]:
-        return (
-            f"{100 * mean:.1f} ({100 * float(line['low']):.1f} to {100 * float(line['high']):.1f})"
+    if not line["low_difference"]:
+        _, low, high = read_estimate(line)
+        return f"{100 * mean:.1f}" + (
+            f" ({100 * low:.1f} to {100 * high:.1f})" if low < high else ""
         )
-    difference, low, high = (100 * float(line[key]) for key in ("difference", "t_low", "t_high"))
+    keys = "difference", "low_difference", "high_difference"
+    difference, low, high = (100 * float(line[key]) for key in keys)
     mark = "" if line["verdict"] == "undecided" else "**"
     return f"{100 * mean:.1f}, {mark}{difference:+.1f}{mark} ({low:+.1f} to {high:+.1f})"
 
@@ -71,40 +74,38 @@ def print_table(folder: Path, metrics: Sequence[str]) -> None:
         print(f"| `{name}` | {' | '.join(format_cell(column[name]) for column in columns)} |")
 
 
-def draw_means(folder: Path, metrics: Sequence[str]) -> tuple[list[str], list[str], int]:
-    """Return panels, legend and height of a picture with seeds, mean and interval per metric."""
+def draw_means(folder: Path, metrics: Sequence[str]) -> list[Chart]:
+    """Return a panel for each metric, with seeds, mean and interval of each variant."""
     runs = {name: read_runs(folder, name) for name in read_summary(folder, metrics[0])}
     panels = []
     for metric in metrics:
-        rows = [
-            SimpleNamespace(
-                variant=name,
-                values=[run.values[metric] for run in runs[name]],
-                interval=(float(line["low"]), float(line["high"])),
-            )
-            for name, line in read_summary(folder, metric).items()
-        ]
-        title = next(iter(runs.values()))[0].metrics[metric].heading
-        panels.append(charts.draw_means_chart(title, list(enumerate(rows)), PANEL))
-    return panels, [], 100 + 26 * len(runs)
+        rows = []
+        for index, (name, line) in enumerate(read_summary(folder, metric).items()):
+            mean, *interval = read_estimate(line)
+            rows.append((index, name, mean, interval, [run.values[metric] for run in runs[name]]))
+        panels.append(VariantMeans(rows, next(iter(runs.values()))[0].metrics[metric].heading))
+    return panels
 
 
-def draw_curves(folder: Path, variants: Sequence[str]) -> tuple[list[str], list[str], int]:
-    """Return the same for the accuracy over steps, virtual time and bytes."""
+def draw_curves(folder: Path, variants: Sequence[str]) -> list[Chart]:
+    """Return panels of the accuracy over steps, virtual time and bytes."""
     runs = {name: read_runs(folder, name) for name in variants}
     panels = []
     for label, get_x in list(CURVE_AXES.values())[1:]:
-        bands = [charts.build_curve_band(name, runs[name], "accuracy", get_x) for name in runs]
-        panels.append(charts.draw_learning_curves("Accuracy", label, list(enumerate(bands)), PANEL))
-    return panels, list(variants), CURVES_HEIGHT
+        lines = [
+            (index, name, combine_curves(runs[name], "accuracy", get_x))
+            for index, name in enumerate(runs)
+        ]
+        panels.append(VariantCurves(lines, label, "Accuracy"))
+    return panels
 
 
-def draw_faults(folder: Path, _: Sequence[str]) -> tuple[list[str], list[str], int]:
-    """Return the same for the accuracy over the size of faults, of variants METHOD-FAULT-SIZE."""
+def draw_faults(folder: Path, _: Sequence[str]) -> list[Chart]:
+    """Return panels of the accuracy over the size of faults, of variants METHOD-FAULT-SIZE."""
     lines, panels = read_summary(folder, "accuracy"), []
 
     def get_twins(name: str) -> list[float]:
-        return [float(lines[name][key]) for key in ("mean", "low", "high")]
+        return read_estimate(lines[name])
 
     def get_server(name: str) -> list[float]:
         runs = read_run_summaries(folder, name).values()
@@ -124,24 +125,23 @@ def draw_faults(folder: Path, _: Sequence[str]) -> tuple[list[str], list[str], i
             points = [
                 (x, *get_values(name if name in lines else calm)) for x, name in names.items()
             ]
-            bands.append(charts.CurveBand(title, tuple(points)))
-        panels.append(charts.draw_learning_curves("Accuracy", label, list(enumerate(bands)), PANEL))
-    return panels, list(curves), CURVES_HEIGHT
+            bands.append((len(bands), title, points))
+        panels.append(VariantCurves(bands, label, "Accuracy", INTERVAL_BAND))
+    return panels
 
 
-def save_picture(panels: Sequence[str], legend: Sequence[str], height: int, out: Path) -> None:
-    """Photograph SVG panels side by side, below their legend."""
-    style = files("p2pftl.report").joinpath("report.css").read_text(encoding="utf-8")
-    key = charts.draw_legend({name: index for index, name in enumerate(legend)}) if legend else ""
-    figures = "".join(f'<figure style="width:{PANEL}px">{panel}</figure>' for panel in panels)
-    with tempfile.TemporaryDirectory() as folder:
-        page = Path(folder) / "picture.html"
-        page.write_text(
-            f'<!doctype html><meta charset="utf-8"><style>{style}</style><body style="margin:15px">'
-            f'{key}<div style="display:flex;gap:15px">{figures}</div>',
-            encoding="utf-8",
-        )
-        photograph(page, out, (WIDTH, height))
+def save_picture(panels: Sequence[Chart], out: Path) -> None:
+    """Draw charts side by side, above the legend of the first."""
+    size = PANEL_WIDTH * len(panels) / MM_PER_INCH, (panels[0].size[1] + 12) / MM_PER_INCH
+    with style.context(STYLE):
+        figure = Figure(size, layout="constrained")
+        for axes, panel in zip(
+            figure.subplots(1, len(panels), squeeze=False)[0], panels, strict=True
+        ):
+            panel.draw(axes)
+        entries = figure.axes[0].get_legend_handles_labels()
+        figure.legend(*entries, loc="outside lower center", ncols=2 * len(panels))
+        figure.savefig(out, dpi=DPI)
 
 
 def main() -> None:
@@ -155,7 +155,7 @@ def main() -> None:
     if given.kind == "table":
         print_table(given.folder, given.names)
     else:
-        save_picture(*drawings[given.kind](given.folder, given.names), given.out)
+        save_picture(drawings[given.kind](given.folder, given.names), given.out)
 
 
 if __name__ == "__main__":

@@ -8,24 +8,22 @@ Runs that are finished are not run again.
 from __future__ import annotations
 
 import argparse
-import base64
-import io
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from importlib.resources import files
 from pathlib import Path
 from statistics import fmean
 
 import numpy as np
-from pictures import photograph
-from PIL import Image
+from matplotlib import style
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 from scipy import stats
 
+from p2pftl.comparison.output.charts import VariantCurves
 from p2pftl.data.emphysema import EMPHYSEMA_HU, compute_emphysema_index, segment_lungs
-from p2pftl.report.charts.svg import Scale, draw_plot_grid
-from p2pftl.report.html import make_label, make_line, make_path, make_svg, make_tag
+from p2pftl.report.figures.figure import GREY, STYLE
 from p2pftl.results import record
 from p2pftl.results.history import build_history
 from p2pftl.results.recovery import DAYS_BEFORE, DayCurve, Recovery, list_recoveries
@@ -38,12 +36,11 @@ SCENARIO = Path(__file__).parents[1] / "scenarios" / "upgrade.yaml"
 SEEDS = (1, 2, 3)
 WIDER_LIMIT = 3.0  # points of the index
 DAYS_SHOWN = 30
-ARMS = {  # variant -> name and colour in the picture
-    "no-twin": ("without a twin", "var(--bad)"),
-    "no-twin-own-head": ("without a twin, last layer not shared", "var(--c5)"),
-    "gossip": ("with its twin", "var(--main)"),
+ARMS = {  # variant -> name and index of the colour in the picture
+    "no-twin": ("without a twin", 5),
+    "no-twin-own-head": ("without a twin, last layer not shared", 2),
+    "gossip": ("with its twin", 0),
 }
-HEIGHT = 390  # pixels
 SHOWN_PATIENT = 11  # seed of a patient with little emphysema
 
 
@@ -99,102 +96,64 @@ def print_differences(study: Mapping[str, Sequence[Recovery]]) -> None:
         print(f"{variant}: {mean:+.1f} days ({mean - half:+.1f} to {mean + half:+.1f})")
 
 
-def draw_patient() -> str:
+def draw_patient(before_axes: Axes, after_axes: Axes) -> None:
     """Draw one patient before and after the upgrade, with what counts as emphysema in red."""
     scenario = load_scenario(SCENARIO)
     (upgrade,) = scenario.incidents
     before = scenario.twins[upgrade.twin]
     patient = render_patient(RenderRequest(SHOWN_PATIENT, "emphysema", 256, 1, before.slice_mm))
-    parts = [make_label(0, 13, "One patient; red: below -950 HU", "chart-title")]
-    scanners = {"before": before, "after": replace(before, kernel=upgrade.kernel)}
-    for row, (when, scanner) in enumerate(scanners.items()):
+    before_axes.set_title("One patient; red: below -950 HU")
+    after = replace(before, kernel=upgrade.kernel)
+    for axes, when, scanner in ((before_axes, "before", before), (after_axes, "after", after)):
         noise = make_generator(SHOWN_PATIENT, "picture")
         hu = simulate_acquisition(patient.hu, scanner, patient.pixel_mm, noise).hu.numpy()
         grey = np.clip((hu[0] + 1100) / 1300 * 255, 0, 255).astype(np.uint8)
         rgb = np.stack([grey] * 3, -1)
         rgb[segment_lungs(hu[0], patient.pixel_mm) & (hu[0] < EMPHYSEMA_HU)] = (255, 60, 30)
-        png = io.BytesIO()
-        Image.fromarray(rgb[53:203, 18:238]).save(png, "png")
-        address = "data:image/png;base64," + base64.b64encode(png.getvalue()).decode()
-        top, index = 26 + 184 * row, compute_emphysema_index(hu, patient.pixel_mm)
-        parts.append(make_tag("image", href=address, x=0, y=top, width=235, height=160))
-        caption = f"{when}, {scanner.kernel} kernel: index {index:.0f} %"
-        parts.append(make_label(0, top + 175, caption))
-    return make_svg(275, HEIGHT, *parts)
-
-
-def draw_recovery_axes(
-    points: Sequence[tuple[float, float]], limit: float, title: str, width: float, height: float
-) -> tuple[Scale, Scale, list[str]]:
-    """Draw axes over the days since a change, with the change and the recovery threshold.
-
-    Args:
-        points: (day, value) that must fit in
-        limit: worst value that is trustworthy
-        title: written above the chart
-        width, height: pixels
-
-    Returns:
-        The scales of days and values, and the parts of the drawing.
-    """
-    days, values = [0.0, *(day for day, _ in points)], [0.0, limit, *(value for _, value in points)]
-    x = Scale(min(days), max(days), 30, width - 12)
-    y = Scale(min(values), 1.05 * max(values), height - 40, 28)
-    parts = [
-        draw_plot_grid(x, y, "days since the change"),
-        make_label(0, 13, title, "chart-title"),
-        make_line(x(0), y.pixel_start, x(0), y.pixel_end, "began"),
-        make_line(x.pixel_start, y(limit), x.pixel_end, y(limit), "limit"),
-        make_label(x.pixel_start + 2, y(limit) - 5, "recovery threshold", "limit-name"),
-    ]
-    return x, y, parts
+        index = compute_emphysema_index(hu, patient.pixel_mm)
+        axes.imshow(rgb[53:203, 18:238])
+        axes.set(
+            xticks=[], yticks=[], xlabel=f"{when}, {scanner.kernel} kernel: index {index:.0f} %"
+        )
 
 
 def draw_errors(
-    study: Mapping[str, Sequence[Recovery]],
-    get_curve: Callable[[Recovery], DayCurve],
-    title: str,
-    width: int,
-) -> str:
-    """Draw the error of every arm: its mean bold, its seeds thin; the days for the own curve."""
-    limit, top = study["gossip"][0].limit, 8.0
-    corners = [(-DAYS_BEFORE, 0.0), (DAYS_SHOWN, top)]
-    x, y, parts = draw_recovery_axes(corners, limit, title, width, HEIGHT)
-    for row, (variant, (name, colour)) in enumerate(ARMS.items()):
-        curves = [get_curve(run) for run in study[variant]]
-        for curve in (*curves, average_curves(curves)):
-            shown = [(x(day), y(v)) for day, v in curve if -DAYS_BEFORE <= day <= DAYS_SHOWN]
-            weight = "stroke-width:1;opacity:.3" if curve in curves else "stroke-width:3"
-            style = f"fill:none;stroke-linejoin:round;stroke:{colour};{weight}"
-            parts.append(make_tag("g", make_path(shown, "arm"), style=style))
-        if get_curve is get_own_curve:
-            days = [run.days for run in study[variant]]
-            when = "not within a month" if None in days else f"{fmean(days):.1f} days"
-            style = f"fill:{colour};font-size:15px;font-weight:600;text-anchor:end"
-            parts.append(
-                make_tag("text", f"{name}: {when}", x=x.pixel_end, y=46 + 22 * row, style=style)
-            )
-    return make_svg(width, HEIGHT, *parts)
+    axes: Axes, study: Mapping[str, Sequence[Recovery]], get_curve: Callable[[Recovery], DayCurve]
+) -> None:
+    """Draw the mean error of every arm with the range of its seeds, and name it with its days."""
+    lines = []
+    for variant, (name, colour) in ARMS.items():
+        rounds = np.array(list(zip(*map(get_curve, study[variant]), strict=True)))
+        points = [
+            (days.mean(), errors.mean(), errors.min(), errors.max())
+            for days, errors in rounds.transpose(0, 2, 1)
+        ]
+        days = [run.days for run in study[variant]]
+        when = "not within a month" if None in days else f"{fmean(days):.1f} days"
+        lines.append((colour, f"{name}: {when}", points))
+    VariantCurves(lines, "days since the upgrade", "error of the index, points").draw(axes)
+    axes.axhline(study["gossip"][0].limit, color=GREY, lw=0.8, ls=":", label="trusted below this")
+    axes.axvline(0, color=GREY, lw=0.6)
+    axes.set(xlim=(-DAYS_BEFORE, DAYS_SHOWN), ylim=(0, 8))
 
 
-def write_page(study: Mapping[str, Sequence[Recovery]], page: Path) -> None:
-    """Write the three panels side by side."""
-    panels = {
-        275: draw_patient(),
-        600: draw_errors(
-            study, get_own_curve, "The upgraded scanner: error of the index, points", 600
-        ),
-        265: draw_errors(study, average_other_twins, "The other three scanners", 265),
-    }
-    style = files("p2pftl.report").joinpath("report.css").read_text(encoding="utf-8")
-    figures = "".join(f'<div style="width:{width}px">{svg}</div>' for width, svg in panels.items())
-    page.write_text(
-        f'<!doctype html><meta charset="utf-8"><style>{style}</style><body style="margin:15px">'
-        '<p style="margin:0 0 10px;max-width:none"><b>New software overnight: how many days until'
-        " the answers can be trusted?</b> (synthetic; three seeds and their mean)</p>"
-        f'<div style="display:flex;gap:15px">{figures}</div>',
-        encoding="utf-8",
-    )
+def save_picture(study: Mapping[str, Sequence[Recovery]], out: Path) -> None:
+    """Draw the patient, the upgraded scanner and the other scanners side by side."""
+    with style.context(STYLE):
+        figure = Figure((8, 3.3), layout="constrained")
+        layout = [["before", "own", "others"], ["after", "own", "others"]]
+        panels = figure.subplot_mosaic(layout, width_ratios=(1, 2.2, 1))
+        draw_patient(panels["before"], panels["after"])
+        draw_errors(panels["own"], study, get_own_curve)
+        draw_errors(panels["others"], study, average_other_twins)
+        panels["own"].set_title("The upgraded scanner")
+        panels["own"].legend(loc="upper right")
+        panels["others"].set_title("The other three scanners")
+        figure.suptitle(
+            "New software overnight: how many days until the answers can be trusted?"
+            " (synthetic; mean of three seeds)"
+        )
+        figure.savefig(out, dpi=150)
 
 
 def main() -> None:
@@ -208,9 +167,8 @@ def main() -> None:
     study = {variant: read_recoveries(out, variant) for variant in variants}
     print_table(study)
     print_differences(study)
-    write_page(study, out / "upgrade.html")
-    print(f"picture {out / 'upgrade.html'}, and with Chromium {out / 'upgrade.png'}")
-    photograph(out / "upgrade.html", out / "upgrade.png", (1200, HEIGHT + 65))
+    save_picture(study, out / "upgrade.png")
+    print(f"picture {out / 'upgrade.png'}")
 
 
 if __name__ == "__main__":
