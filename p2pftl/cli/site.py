@@ -430,19 +430,11 @@ def _print_network(view: NetworkView, own: str, rounds: int) -> None:
 def _print_rows(
     rows: Sequence[Sequence[str]], *, has_header: bool = False, stderr: bool = False
 ) -> None:
-    from rich.table import Table
-    from rich.text import Text
+    from p2pftl.report.terminal.console import TerminalConsole, format_table
+    from p2pftl.results.table import Cell, Table
 
-    from p2pftl.report.terminal.console import TerminalConsole
-
-    table = Table(box=None, show_header=has_header, pad_edge=False, header_style="dim")
-    for index, title in enumerate(rows[0]):
-        table.add_column(title, style="" if index else "bold", overflow="fold")
-    for row in rows[has_header:]:
-        table.add_row(*(Text(escape_control_characters(" ".join(cell.split()))) for cell in row))
+    cells = [[escape_control_characters(" ".join(cell.split())) for cell in row] for row in rows]
+    headings = cells[0] if has_header else [""] * len(cells[0])
+    lines = [[Cell(name, style="strong"), *rest] for name, *rest in cells[has_header:]]
     console = TerminalConsole(stderr=stderr)
-    if not console.is_terminal:
-        console.width = 200
-    with console.capture() as capture:
-        console.print(table)
-    console.file.write("".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()))
+    console.file.write(format_table(Table(headings, lines), console))

@@ -88,7 +88,7 @@ class PlainDisplay:
         run_state.feed(event)
         if isinstance(event, events.RunPlanned):
             self._print_line(describe_run_start(run_state))
-            for sentence in event.facts.get("attack_script", ()):
+            for sentence in run_state.facts.attack_script:
                 self._print_line(f"{TONE_MARKS['warn']} {sentence}, as scripted")
             of_noise = list_noise_warnings(event.facts)
             for warning in (*run_state.list_warnings(), *of_noise):
@@ -205,15 +205,15 @@ def describe_run_start(run_state: RunState) -> str:
     plan = run_state.plan
     if plan is None:
         return "a run whose plan is not known"
-    kind = plan.facts.get("topology", {}).get("kind", "")
+    kind = run_state.facts.topology.get("kind", "")
     words = [
         f"{plan.name}: {format_count(len(run_state.rows), 'twin')}"
         + (f" on {kind}" if kind else ""),
         format_count(plan.rounds, "round"),
         *(["with a cloud"] if run_state.cloud is not None else []),
-        *(["with secure aggregation"] if "secure_aggregation" in plan.facts else []),
-        *(["with DP-SGD"] if "dp_sgd" in plan.facts else []),
-        *(["local-only baseline"] if plan.facts.get("exchange") is False else []),
+        *(["with secure aggregation"] if run_state.facts.secure_aggregation else []),
+        *(["with DP-SGD"] if run_state.facts.dp_sgd else []),
+        *(["local-only baseline"] if not run_state.facts.exchange else []),
         f"seed {plan.seed}",
         *([describe_live_mode(run_state)] if run_state.is_live else []),
         *(["synthetic data"] if plan.synthetic else []),

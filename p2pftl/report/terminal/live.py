@@ -187,13 +187,13 @@ class LiveDisplay:
             right.append(format_wall_time(self._estimate_time_left()))
         if plan is not None:
             left.append(f"  {plan.name}  ", style="bold default")
-            kind = plan.facts.get("topology", {}).get("kind", "")
+            kind = run_state.facts.topology.get("kind", "")
             words = [
                 format_count(len(run_state.rows), "twin") + (f", {kind}" if kind else ""),
                 f"seed {plan.seed}",
-                *(["local-only baseline"] if plan.facts.get("exchange") is False else []),
-                *(["secure_aggregation"] if "secure_aggregation" in plan.facts else []),
-                *([f"epsilon {run_state.epsilon:.3g}"] if "dp_sgd" in plan.facts else []),
+                *(["local-only baseline"] if not run_state.facts.exchange else []),
+                *(["secure_aggregation"] if run_state.facts.secure_aggregation else []),
+                *([f"epsilon {run_state.epsilon:.3g}"] if run_state.facts.dp_sgd else []),
             ]
             if run_state.attackers:
                 words.append(format_count(len(run_state.attackers), "scripted attacker"))
@@ -395,7 +395,7 @@ class _TwinTable:
     def _build_cloud_cells(
         self, row: ParticipantStatus, mark: str, style: str
     ) -> dict[str, RenderableType]:
-        policy = self.run_state.plan.facts.get("cloud") if self.run_state.plan else None
+        policy = self.run_state.facts.cloud
         last = (
             f"last {format_count(self.run_state.cloud_last_twins, 'twin')}"
             if self.run_state.cloud_merges
