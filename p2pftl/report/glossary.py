@@ -1,16 +1,12 @@
-"""Glossary of the HTML pages; each section explains the terms that it uses."""
+"""Glossary of the HTML pages; each page lists the terms that its sections use."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from p2pftl.metrics import Metric
-from p2pftl.report.html import escape_text, make_tag
 
 TERMS = {
     "twin": "the program beside one CT scanner; it keeps that scanner's images and trains a model",
     "round": "local training on a twin's own images, then a merge with the models received",
-    "study": "the images of one examination of a patient",
     "synthetic CT": "computed images, of no real patient",
     "ggo": "ground-glass opacity, a haze in the lung",
     "cloud": "a server that all twins can reach; fedavg averages their models",
@@ -27,7 +23,6 @@ TERMS = {
     "elapsed time": "real time since the first round began",
     "message": "what one participant sends to another, such as a model update",
     "local-only baseline": "the same run, but every twin trains on its own and exchanges nothing",
-    "margin": "how much better the twins are than the local-only baseline",
     "validation": "a twin's own images that it does not train on",
     "training loss": "the error that training lowers",
     "edge": "a link between two neighbours",
@@ -55,7 +50,6 @@ TERMS = {
     "shadow model": "trained by the attacker, on patients that it knows",
     "AUC": "how well an attack tells members from others, 0.5 for guessing and 1 for a full leak",
     "TPR at 1 % FPR": "the share of members found while 1 % of the others are taken for members",
-    "shard": "the images of one twin",
     "kernel": "filter of the reconstruction",
     "kVp": "tube voltage",
     "dose": "factor on the tube's mAs",
@@ -82,7 +76,6 @@ TERMS = {
     "p": "how often chance alone gives a difference this large; below 0.05 it is significant",
     "Holm's method": "raises p, because one of several tests is easily significant by chance",
     "undecided": "no difference is shown; there may still be one",
-    "optimizer step": "one update of a model from one batch of images",
 }
 METRIC_TERMS = {
     "accuracy": "share of the answers that are right",
@@ -103,19 +96,3 @@ def explain_metric(metric: Metric) -> str:
     # the key "loss" means something else in each task
     term = CROSS_ENTROPY if metric.title == "cross-entropy" else METRIC_TERMS.get(metric.key)
     return "; ".join(filter(None, (term, metric.description))).rstrip(".")
-
-
-def render_terms(*words: str, metrics: Iterable[Metric] = ()) -> str:
-    """Render a paragraph that explains words, or "" if there are none.
-
-    Args:
-        words: keys of TERMS
-        metrics: explained as far as their meaning is known
-    """
-    meanings = {word: TERMS[word] for word in words}
-    meanings |= {metric.title: text for metric in metrics if (text := explain_metric(metric))}
-    entries = [
-        make_tag("dfn", escape_text(word)) + escape_text(f": {meaning}.")
-        for word, meaning in meanings.items()
-    ]
-    return make_tag("p", " ".join(entries), class_="terms") if entries else ""

@@ -1,4 +1,4 @@
 """The HTML report of a run, and its page for each twin.
 
-May import `report.charts`, `results` and the packages below it.
+May import the rest of `report`, `results` and the packages below it.
 """

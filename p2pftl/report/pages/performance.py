@@ -75,16 +75,16 @@ def tabulate_classes(run: RunRecord) -> Table:
 
 
 def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
-    """Yield a table for each kind of subgroup that is known."""
+    """Yield a table for each kind of subgroup, without rows if it is not known."""
     counted = [f">{run.facts.group}s"] * (run.facts.group != "image")
-    for kind, groups in run.classifier["subgroups"].items():
-        headings = [kind, *counted, ">images", f">{' / '.join(run.classes)}"]
+    for kind in ("site", "scanner", "vendor", "kernel"):
+        groups = run.classifier["subgroups"].get(kind, {})
+        headings = [kind, *counted, f">images: {' / '.join(run.classes)}"]
         headings += [f">{metric.title}" for metric in _SUBGROUP_METRICS]
         rows = [
             [
                 name,
                 *[scores["patients"]] * len(counted),
-                scores["images"],
                 " / ".join(map(str, scores["labels"])),
                 *(_make_cell(scores[metric.key], metric) for metric in _SUBGROUP_METRICS),
             ]

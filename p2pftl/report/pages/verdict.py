@@ -94,7 +94,7 @@ def _judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     ]
     difference = classifier.get("local_baseline", {}).get("difference", {}).get("auroc")
     if difference:
-        figures.append(_make_figure("AUROC against local training", difference, AUROC, "+"))
+        figures.append(_make_figure("AUROC gain over local", difference, AUROC, "+"))
     else:
         figures.append(_make_figure("accuracy", scores["accuracy"], _SHARE))
     return _describe_classifier(run), _describe_margin(run, AUROC, difference), figures
@@ -142,7 +142,7 @@ def _judge_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     margin = estimated.get("margin")
     if local and local["margin"].get(lead.key) is not None:
         margin = margin or [local["margin"][lead.key], None, None]
-        figures.append(_make_figure(f"{lead.title} against local training", margin, lead, "+"))
+        figures.append(_make_figure(f"{lead.title} against local", margin, lead, "+"))
     return _describe_mean(run), _describe_margin(run, lead, margin), figures * (value is not None)
 
 

@@ -37,12 +37,14 @@ class Estimate:
         patients: number of those that its variance is measured on
         sizes: of a share, the effective sample size if the images of a patient always agree, and
             if they are independent; None for another quantity
+        lowest: the quantity cannot be less
     """
 
     value: float
     influence: Floats
     patients: int
     sizes: tuple[float, float] | None = None
+    lowest: float = -math.inf
 
     def __sub__(self, other: Estimate) -> Estimate:
         """Return the paired difference of two estimates on the same patients."""
@@ -58,7 +60,8 @@ class Estimate:
         stretch = _compute_t_quantile(count - 1) * math.sqrt(count / (count - 1))
         if self.sizes is None:
             half_width = stretch * math.sqrt(variance)
-            return value, round(value - half_width, DIGITS), round(value + half_width, DIGITS)
+            low = max(self.lowest, value - half_width)
+            return value, round(low, DIGITS), round(value + half_width, DIGITS)
         least, most = self.sizes
         size = least
         if variance > 1e-20 and most > least:
@@ -70,12 +73,12 @@ class Estimate:
 
 
 def estimate_mean(values: Floats, patients: Integers, counted: Bools) -> Estimate | None:
-    """Return the mean of the `counted` images' values; all [images]. None if none is counted."""
+    """Return the mean of the `counted` images' values, 0 or more; all [images]. None for none."""
     if not counted.any():
         return None
     mean = float(values[counted].mean())
     influence = np.bincount(patients, np.where(counted, values - mean, 0.0)) / counted.sum()
-    return Estimate(mean, influence, len(np.unique(patients[counted])))
+    return Estimate(mean, influence, len(np.unique(patients[counted])), lowest=0.0)
 
 
 def estimate_share(hits: Floats, trials: Floats, patients: Integers) -> Estimate | None:
@@ -124,7 +127,8 @@ def average_estimates(estimates: Sequence[Estimate | None]) -> Estimate | None:
         least, most = len(parts) ** 2 / (1 / np.array([part.sizes for part in parts])).sum(0)
         # A patient can count for several parts, and is still one patient.
         sizes = min(float(least), len(influence)), float(most)
-    return Estimate(fmean(part.value for part in parts), influence, patients, sizes)
+    lowest = min(part.lowest for part in parts)
+    return Estimate(fmean(part.value for part in parts), influence, patients, sizes, lowest)
 
 
 def compute_confidence_interval(values: Sequence[float]) -> tuple[float, float] | None:

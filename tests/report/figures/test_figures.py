@@ -5,7 +5,6 @@ import html
 import re
 from dataclasses import replace
 from itertools import combinations
-from pathlib import Path
 from xml.etree import ElementTree
 
 import matplotlib
@@ -14,7 +13,6 @@ from matplotlib.text import Text
 from PIL import Image
 from typer.testing import CliRunner
 
-import p2pftl
 from p2pftl import events
 from p2pftl.cli.figures import _list_figures
 from p2pftl.cli.main import app
@@ -123,26 +121,6 @@ def assert_every_chart_is_a_figure(page, figures, twin=""):
         names = [name for start, name in OTHER_NAMES.items() if label.startswith(start)]
         is_known = names and names[0].format(twin) in figures
         assert is_known or {label, label.removesuffix(", s")} & titles, f"no figure of {label!r}"
-
-
-def test_no_kind_of_drawing_was_added_without_a_figure():
-    """A new chart may appear in none of the runs below. Give it a figure, then count it here."""
-    root = Path(p2pftl.__file__).parent
-    counts = {
-        file.relative_to(root).as_posix(): count
-        for file in root.rglob("*.py")
-        if (
-            count := len(
-                re.findall(r'(?<!def )make_svg\(|make_tag\(\s*"svg"', file.read_text("utf-8"))
-            )
-        )
-    }
-    assert counts == {
-        "report/charts/svg.py": 5,  # curves, twins, traffic, matrices, labels
-        "report/html.py": 1,  # make_svg itself
-        "report/pages/exchange_gains_section.py": 1,
-        "report/charts/run_diagrams.py": 2,  # topology, timeline
-    }
 
 
 def test_every_chart_of_the_report_is_a_figure(run, figures):

@@ -97,7 +97,7 @@ def test_the_first_screen_has_the_rates_one_chart_and_no_protocol(ran):
     assert CliRunner().invoke(app, ["report", str(ran.folder)]).exit_code == 0
     first = ran.page.partition("</style>")[2].partition("<nav")[0]
     names = re.findall("<dt>(.*?)</dt>", first)
-    assert names == ["sensitivity", "specificity", "AUROC", "AUROC against local training"]
+    assert names == ["sensitivity", "specificity", "AUROC", "AUROC gain over local"]
     value = ran.summary["evaluation"]["classifier"]["by_image"]["sensitivity"][0]
     assert f"<dd>{100 * value:.1f} %<small>95 % CI" in first
     assert first.count("<svg") == 1

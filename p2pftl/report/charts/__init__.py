@@ -1,4 +1,0 @@
-"""Charts as inline SVG for the HTML pages.
-
-May import `report.html`, `results` and the packages below it.
-"""
