@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.errors import P2pftlError
+from p2pftl.report.figures import list_figures
 from p2pftl.results.history import build_history
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
@@ -175,8 +176,11 @@ def test_a_run_names_its_attackers_and_scores_the_honest_twins(tmp_path: Path) -
         assert "backdoor success rate" in text
         assert re.search("weighted_mean [a-z ]+ attackers", text)
     assert "Nobody suspected ct-01." in ran.page
-    assert ran.page.count('class="attacker"') == 1
-    assert "<b " not in ran.page.partition("ct-01 (attacker)")[2].partition("</tr>")[0]  # no ▲ or ▼
+    assert (
+        "scripted attacker"
+        in list_figures(ran.folder)["topology"].save(tmp_path / "x.svg").read_text()
+    )
+    assert not re.search("[▲▼]", ran.page.partition("ct-01 (attacker)")[2].partition("</tr>")[0])
     assert load_scenario(ran.folder / "scenario.yaml").attacks[0].attack.boost == 4
 
 

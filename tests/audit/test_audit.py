@@ -48,7 +48,7 @@ def test_an_overfitted_run_is_caught_by_both_attacks(tmp_path: Path) -> None:
     for text in (result.stdout, page):
         assert "claimed: none" in text
         assert "tell something of who was trained on" in text
-    assert "inference: the models tell something" in page.partition("</header>")[0]
+    assert "inference: the models tell something" in page.partition("<nav")[0]
     assert "Mustermann" not in result.stdout + page + json.dumps(found)
 
 

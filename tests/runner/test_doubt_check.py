@@ -181,7 +181,7 @@ def test_the_default_names_the_attackers_and_the_others_learn(
     assert re.search("Suspected[^<:]*: ct-01, ct-02, ct-03", page)
     filtered = sum(entry["messages"] for entry in run.summary["refusals"])
     assert run.summary["messages"]["refused"] == filtered
-    assert f"0 lost, {filtered} refused<" in page
+    assert f"none was lost and {filtered} refused" in page
     assert ": weights " in page
 
 

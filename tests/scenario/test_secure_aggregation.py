@@ -96,7 +96,7 @@ def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(tmp_path: Path) 
     assert ran.code == 0
     assert "secure aggregation: 3 of 7 sums aborted (3 too few neighbours)" in ran.out
     assert "3 of 7 sums aborted" in ran.page
-    assert "no twin can work out" in ran.page.partition("</header>")[0]
+    assert "no twin can work out" in ran.page.partition("<nav")[0]
     assert ran.summary["secure_aggregation"]["aborted_by_twin"] == {
         "ct-01": 1,
         "ct-02": 1,

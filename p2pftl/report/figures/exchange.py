@@ -31,7 +31,8 @@ def list_exchange_charts(run: RunRecord) -> Charts:
         planned = {(min(a, b), max(a, b)): 0 for a, b, *_ in run.facts.edges}
         scores = {name: row.last_score(state.split) for name, row in state.rows.items()}
         label = f"{state.split} {state.headline_metric.title}"
-        network = NetworkChart(_place(run), planned | dict(history.edge_bytes), scores, label)
+        edges = planned | dict(history.edge_bytes)
+        network = NetworkChart(_place(run), edges, scores, label, state.attackers)
         yield "topology", "Graph with traffic and last scores", network
     if not run.is_live and (bars := _list_senders(history)):
         label = "MB sent, header included"

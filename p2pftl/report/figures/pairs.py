@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -18,6 +18,7 @@ from p2pftl.report.figures.figure import (
     GREY,
     MM_PER_INCH,
     PAGE_WIDTH,
+    VERMILION,
 )
 from p2pftl.results.formatting import format_bytes
 from p2pftl.results.run_state import CLOUD
@@ -30,6 +31,7 @@ CONFUSION_LABELS = ("true class", "predicted class", "share of the true class")
 CHARACTER_WIDTH = 1.55  # mm, of a digit of 7 points
 MAX_LABEL_LENGTH = 18  # characters in a line
 MAX_COLUMN_MATRIX = 16  # a matrix with more lines of names is as wide as the page
+COLOUR_LEVELS = 33  # with 50 or more, matplotlib embeds a colour bar as a bitmap
 MAX_LABELLED_TWINS = 40  # with more participants, a graph has no names
 MAX_CLOUD_LINKS = 100  # and with more than these, no edges to the cloud
 MAX_DRAWN_EDGES = 3000
@@ -68,10 +70,13 @@ class MatrixChart:
             yield name, *row
 
     def draw(self, axes: Axes) -> None:
+        from matplotlib import colormaps
+
         tints = self._compute_tints()
         top = 1.0 if self.kind == "counts" else float(np.abs(np.nan_to_num(tints)).max()) or 1.0
         colours, bottom = ("RdBu", -top) if self.kind == "gains" else ("Blues", 0.0)
-        mesh = axes.pcolormesh(tints, cmap=colours, vmin=bottom, vmax=top, ec="white", lw=0.5)
+        levels = colormaps[colours].resampled(COLOUR_LEVELS)
+        mesh = axes.pcolormesh(tints, cmap=levels, vmin=bottom, vmax=top, ec="white", lw=0.5)
         _add_colour_bar(axes, mesh, self.labels[2])
         characters = self._label_axes(axes)
         texts = self._format_cells(tints)
@@ -130,12 +135,14 @@ class NetworkChart:
         places: participant -> (x, y), y downwards
         edges: the two participants of an edge -> bytes sent either way
         scores: twin -> its last score
+        attackers: scripted ones, which get a ring
     """
 
     places: Mapping[str, tuple[float, float]]
     edges: Mapping[tuple[str, str], int]
     scores: Mapping[str, float | None]
     score_label: str
+    attackers: Collection[str] = ()
     size = (COLUMN_WIDTH, 64.0)
 
     def list_rows(self) -> Iterator[Sequence[object]]:
@@ -152,10 +159,13 @@ class NetworkChart:
         xs, ys = np.array([self.places[name] for name in self.scores]).T
         scores = np.array(list(self.scores.values()), dtype=float)
         area = min(70.0, 1200 / len(xs) + 3)  # square points
-        colours = colormaps["cividis"].with_extremes(bad="white")
+        colours = colormaps["cividis"].resampled(COLOUR_LEVELS).with_extremes(bad="white")
         dots = axes.scatter(
             xs, ys, area, scores, cmap=colours, ec=GREY, lw=0.4, zorder=3, plotnonfinite=True
         )
+        if rows := [row for row, name in enumerate(self.scores) if name in self.attackers]:
+            ring: dict[str, Any] = {"fc": "none", "ec": VERMILION, "lw": 1.5, "zorder": 4}
+            axes.scatter(xs[rows], ys[rows], 2 * area, label="scripted attacker", **ring)
         known = np.unique(scores[~np.isnan(scores)])
         if len(known) > 1:
             _add_colour_bar(axes, dots, self.score_label)
@@ -222,6 +232,8 @@ def _add_colour_bar(axes: Axes, colours: ScalarMappable, label: str) -> None:
     bar = axes.figure.colorbar(
         colours, ax=axes, label=textwrap.fill(label, 30), aspect=25, pad=0.03
     )
+    if bar.solids:
+        bar.solids.set_edgecolor("face")  # else viewers show seams
     bar.ax.spines[:].set_visible(False)
 
 

@@ -206,6 +206,12 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         yield f"With {format_count(test['patients'], f'test {group}')} the figures are uncertain."
     if run.summary.get("attackers"):
         yield "The run was attacked, as scripted; the figures are those of the honest twins."
+    if (sums := run.facts.secure_aggregation) and not sums["exposed"]:
+        yield f"From the sums of secure aggregation {describe_exposure(sums)}."
+    for metric in run.metrics.leading_on_all_tests:
+        is_telling = metric.test == "left_out" or (metric.test and metric is run.metrics.leading)
+        if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
+            yield f"{metric.heading}: {format_value(value, metric)}."
     if spent := run.summary.get("privacy"):
         yield format_sentence(describe_promise(spent, bool(run.site)))
     if not run.synthetic and not run.facts.data.get("tests", {}).get("left_out"):

@@ -42,7 +42,7 @@ def test_a_run_spends_its_epsilon_and_says_so_everywhere(tmp_path: Path) -> None
     assert said in ran.out
     assert said in ran.page
     assert f", epsilon {spent['epsilon']:.3g}, " in ran.out  # in the line of the last round
-    top = ran.page.partition("</header>")[0]
+    top = ran.page.partition("<nav")[0]
     assert f"epsilon {spent['epsilon']:g}" in top
     assert "best model" not in ran.page
     assert ran.out.count("E169") == 2  # at the start and at the end

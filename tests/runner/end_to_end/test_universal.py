@@ -119,8 +119,8 @@ def test_stage_by_stage_from_masked_images_to_a_universal_encoder(make: Make) ->
         for twin in first["twins"].values()
     )
     report = (out / "report.html").read_text()
-    assert "own test images and classes" in report
-    assert "all 3 twins together" not in report
+    assert "its own test images" in report
+    assert "mean over the twins</b>" not in report
     kept = load_file(out / "models" / "two.safetensors")
     assert not any(name.startswith("decoder") for name in kept)
 
