@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import Any, ClassVar, Protocol
 
 HEADLINE_SIZE = 3  # the leading metric and the two that are shown beside it
+STANDARD_ERRORS = 1.96  # a difference beyond so many is significant, at 5 %
 SITE_TEST_TITLES = {"own": "{} at own site", "left_out": "{} at a site left out"}
 """Titles of a metric that is measured on another test set than that of all sites, by test set."""
 
@@ -75,6 +76,34 @@ class Metric:
         if self.higher_is_better:
             return value < reference - tolerance
         return value > reference + tolerance
+
+    def is_significantly_worse(self, value: float, reference: float, images: int) -> bool:
+        """Check whether `value` is worse than `reference` by more than their sampling error.
+
+        Shares get the test of two proportions; no other mean of values from 0 to 1 scatters more.
+        An error is taken to scatter among images by its own size. Of other metrics the scatter is
+        unknown, so that any difference counts.
+
+        Args:
+            images: number of images that each was measured on; 0 if unknown: any difference counts
+        """
+        mean, variance = (value + reference) / 2, 0.0
+        if self.is_share:
+            variance = max(0.0, mean * (1 - mean))
+        elif not self.higher_is_better:
+            variance = mean * mean
+        error = math.sqrt(2 * variance / images) if images else 0.0
+        return self.has_fallen(value, reference, STANDARD_ERRORS * error)
+
+    def replaces_best(self, value: float | None, peak: float | None, images: int) -> bool:
+        """Check whether a later model with the validation score `value` becomes the best one.
+
+        It does unless it is significantly worse than `peak`, the best score so far: on a few
+        images, an untrained model reaches the best score by chance.
+        """
+        if value is None or not math.isfinite(value):
+            return False
+        return peak is None or not self.is_significantly_worse(value, peak, images)
 
     def best(self, values: Iterable[float]) -> float:
         """Return the best of `values`."""
@@ -255,6 +284,11 @@ def compute_metrics(
         key: round(float(value), 7) if value is not None and math.isfinite(value) else None
         for key, value in values.items()
     }
+
+
+def count_scored_images(scores: Mapping[str, Any], default: int) -> int:
+    """Return the number of images in the confusion matrix of `scores`; without one, `default`."""
+    return sum(map(sum, scores.get("confusion") or ())) or default
 
 
 def describe_model_flag(data: Mapping[str, Any]) -> str:

@@ -108,12 +108,14 @@ class BestModel:
         value: its value of the task's leading metric
         ranges: elements that may differ from the initial model
         values: values of these elements
+        peak: best value of any model so far; `value` is within its sampling error
     """
 
     round: int
     value: float
     ranges: Ranges
     values: Vector
+    peak: float | None = None
 
 
 @dataclass(frozen=True)

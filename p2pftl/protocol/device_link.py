@@ -232,17 +232,18 @@ class DeviceLink:
         scanner = self.device.truth.scanner if self.device else self.archive.usual_scanner
         return CurrentData(cohorts=self.test.scan_patients(scanner))
 
-    def record_scores(self, metrics: Mapping[str, Any], t: float) -> None:
+    def record_scores(self, metrics: Mapping[str, Any], t: float, images: int = 0) -> None:
         """Use an evaluation on the validation studies to detect a fault or a recovery.
 
         Args:
             metrics: values of the metrics by their keys
             t: virtual time of the evaluation, s
+            images: number of validation images, 0 if unknown
         """
         score = metrics.get(self.recovery_metric.key)
         # During a protocol change a lower quality is expected, so it is no sign of a fault.
         if not (self.adapting or self.recovering or self.change):
-            self.flag.record_evaluation(metrics, t)
+            self.flag.record_evaluation(metrics, t, images)
         if score is None:
             return
         if self.recovering and not (

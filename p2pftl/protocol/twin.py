@@ -18,6 +18,7 @@ import numpy as np
 from p2pftl import codes, events
 from p2pftl.errors import CheckpointError
 from p2pftl.learning.interfaces import CurrentData, OptimizerState, Task, TrainingDiverged
+from p2pftl.metrics import count_scored_images
 from p2pftl.params import Ranges, Vector, gather_ranges
 from p2pftl.protocol import io
 from p2pftl.protocol.checkpoint import (
@@ -530,17 +531,19 @@ class Twin:
             self.name, t, round, self.task, self.vector, self.get_data(), self.settings, test
         ):
             if isinstance(event, events.Scored) and event.split == "validation":
-                self._update_best_model(event)
+                images = count_scored_images(event.metrics, self.description.get("validation", 0))
+                self._update_best_model(event, images)
                 if link:
-                    link.record_scores(event.metrics, t)
+                    link.record_scores(event.metrics, t, images)
             self.emit(event)
 
-    def _update_best_model(self, event: events.Scored) -> None:
-        metric, best = self.settings.metrics.leading, self.best_model
+    def _update_best_model(self, event: events.Scored, images: int) -> None:
+        metric, model = self.settings.metrics.leading, self.model
         value: Any = event.metrics.get(metric.key)
-        if self.settings.keep_best and metric.is_better(value, best.value if best else None):
-            model = self.model
-            self.best_model = BestModel(event.round, float(value), model.ranges, model.values)
+        peak = self.best_model.peak if self.best_model else None
+        if self.settings.keep_best and metric.replaces_best(value, peak, images):
+            peak = float(value) if metric.is_better(value, peak) else peak
+            self.best_model = BestModel(event.round, float(value), model.ranges, model.values, peak)
 
     def change_shared_ranges(self, ranges: Ranges) -> None:
         """Share the elements `ranges` of the model from now on."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from p2pftl import codes, events
 from p2pftl.events import Event
-from p2pftl.metrics import Metric, MetricSet
+from p2pftl.metrics import Metric, MetricSet, count_scored_images
 from p2pftl.results.exchange_gains import ExchangeGains
 from p2pftl.results.formatting import format_count, format_metric, format_scanner
 from p2pftl.results.plan_facts import PlanFacts
@@ -41,11 +41,13 @@ class BestScore:
         round: round after which it was scored, as in the events
         validation: its score on the validation data
         test: its score on the test data, None if unknown
+        peak: best validation score of any model until then
     """
 
     round: int
     validation: float
     test: float | None = None
+    peak: float | None = None
 
 
 @dataclass(slots=True)
@@ -76,7 +78,7 @@ class ParticipantStatus:
         credited_rounds: rounds counted in `RunState.progress`
         site: member that runs it; "" unless this is the run of a site
         is_remote: whether it is at another site, and so known only by what it reports
-        train_images: 0 if unknown, as `test_images`
+        train_images: 0 if unknown, as `validation_images` and `test_images`
         tested_after: round of its last test, counted from 1
     """
 
@@ -106,6 +108,7 @@ class ParticipantStatus:
     site: str = ""
     is_remote: bool = False
     train_images: int = 0
+    validation_images: int = 0
     test_images: int = 0
     tested_after: int | None = None
 
@@ -136,8 +139,11 @@ class ParticipantStatus:
         """Update `best_scores` with a new value of `metric`."""
         best, value = self.best_score, event.metrics.get(metric.key)
         if event.split == "validation":
-            if value is not None and metric.is_better(value, best.validation if best else None):
-                self.best_scores.append(BestScore(event.round, float(value)))
+            peak = best.peak if best else None
+            images = count_scored_images(event.metrics, self.validation_images)
+            if value is not None and metric.replaces_best(value, peak, images):
+                peak = float(value) if metric.is_better(value, peak) else peak
+                self.best_scores.append(BestScore(event.round, float(value), peak=peak))
         elif event.split == "test" and best is not None and best.round == event.round:
             best.test = value
 
@@ -398,6 +404,7 @@ class RunState:
         row.scanner = format_scanner(event.scanner) or row.scanner
         row.incarnation = max(row.incarnation, event.incarnation)
         row.train_images, row.test_images = event.train, event.test
+        row.validation_images = event.validation
 
     def _on_training_started(self, event: events.TrainingStarted) -> None:
         row = self.get_participant(event.twin)

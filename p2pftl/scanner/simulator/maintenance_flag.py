@@ -1,7 +1,7 @@
 """Maintenance flag: ask the staff to check a scanner when the quality of its model falls.
 
-- The flag is raised when the quality is too far below its best in two evaluations in a row. A
-  phantom is then scanned on the same day.
+- The flag is raised when the quality is too far below its best, and by more than chance explains,
+  in two evaluations in a row. A phantom is then scanned on the same day.
 - It is cleared when this or a later phantom passes, since the cause is then not the scanner but the
   images or the model, or when the quality has recovered.
 - If the phantom fails, its verdict has the usual consequences, and the flag stays.
@@ -71,14 +71,16 @@ class MaintenanceFlag:
     low_count: int = 0
     alarmed: bool = False
 
-    def record_evaluation(self, metrics: Mapping[str, Any], t: float) -> None:
-        """Check the newest evaluation, made at virtual time `t`, and add a notice if needed."""
+    def record_evaluation(self, metrics: Mapping[str, Any], t: float, images: int) -> None:
+        """Check an evaluation on so many `images` at virtual time `t`; add a notice if needed."""
         metric = next((each for each in self.metrics if metrics.get(each.key) is not None), None)
         if metric is None or not self.alarm_drop:
             return
         value = float(metrics[metric.key])
         self.best = value if self.best is None else metric.best((self.best, value))
         low = metric.has_fallen(value, self.best, self.alarm_drop)
+        # Once raised, the flag waits for the quality to be back, not for the fall to be doubtful.
+        low = low and (self.alarmed or metric.is_significantly_worse(value, self.best, images))
         self.low_count = self.low_count + 1 if low else 0
         fell = not self.alarmed and self.low_count >= EVALUATIONS_TO_ALARM
         recovered = self.alarmed and self.low_count == 0

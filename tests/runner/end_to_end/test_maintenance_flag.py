@@ -111,6 +111,19 @@ def test_scatter_and_learning_raise_no_flag(values: Sequence[float | None]) -> N
     assert flags(mirror) == []
 
 
+@pytest.mark.parametrize(
+    ("fallen", "images", "is_raised"),
+    [(0.67, 6, False), (0.5, 6, True), (0.8, 20, True), (0.9, 2000, False)],
+)
+def test_a_fall_must_be_large_and_significant(fallen: float, images: int, is_raised: bool) -> None:
+    mirror = Ward()("ct-02")
+    for round, value in enumerate((1.0, fallen, fallen)):
+        mirror.advance(round + 0.3, round)
+        mirror.record_scores({"accuracy": value}, round + 0.5, images)
+    mirror.advance(3.0, 3)
+    assert bool(flags(mirror)) == is_raised
+
+
 def test_the_flag_can_be_switched_off() -> None:
     mirror = Ward(coupling=DeviceLearningConfig(alarm_drop=0.0))("ct-02")
     followed(mirror, FALL)
