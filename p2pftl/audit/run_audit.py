@@ -34,13 +34,9 @@ from p2pftl.report.pages.run_report import write_run_report
 from p2pftl.results.privacy import AUDIT_FILE
 from p2pftl.results.run_record import load_run
 from p2pftl.rng import make_generator
-from p2pftl.runner.checkpoints import check_same_data
-from p2pftl.runner.run_folder import MODELS_FOLDER, SCENARIO_FILE, SOURCE_FOLDER
-from p2pftl.runner.run_pass import create_planned_event
-from p2pftl.runner.source_task import SourceStage
-from p2pftl.scenario.federation import build_federation
-from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.runner.restored_plan import restore_plan
+from p2pftl.runner.run_folder import MODELS_FOLDER
+from p2pftl.scenario.plan import Plan
 from p2pftl.tasks.local_task import LocalTask
 
 RISK = 0.05  # that the lower bound of epsilon of any attack is too high
@@ -72,7 +68,7 @@ def audit_run(
         raise UsageError(
             codes.AUDIT_NEEDS_MODELS, "the run has no final models", where=str(run), fix=fix
         )
-    plan = _restore_plan(run)
+    plan = restore_plan(run)
     twins = dict(_read_candidates(plan))
     models = {
         name: _load_vector(twin.task, files[name])
@@ -103,17 +99,6 @@ def audit_run(
         ) from None
     write_run_report(run)
     return document
-
-
-def _restore_plan(run: Path) -> Plan:
-    """Return the plan of the run, after checking that its patients are still the same."""
-    federation = build_federation(load_scenario(run / SCENARIO_FILE))
-    if source := federation.scenario.source:
-        folder = Path(source.folder or run / SOURCE_FOLDER)
-        federation = SourceStage.from_target(federation).load_target(folder)
-    plan = add_network(federation.prepare_data(lambda done, total: None))
-    check_same_data(run, create_planned_event(plan))
-    return plan
 
 
 def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
