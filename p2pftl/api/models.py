@@ -75,7 +75,7 @@ class Model:
 
         return DatasetInput(self._trained.network, value_range).eval()
 
-    def predict(self, *inputs: Any, masks: PathOrText = "masks") -> DataFrame:
+    def predict(self, *inputs: Any, masks: PathOrText = "masks", by: str = "image") -> DataFrame:
         """Return the answer for every image or volume, prepared as in training; notes are printed.
 
         Args:
@@ -84,19 +84,23 @@ class Model:
                 They have the size of the training images, and the values of the datasets that it
                 was trained on; after training on files, uint8 or floats from 0 to 1.
             masks: folder for the masks of a segmentation; it must not exist
+            by: "series" or "study" for one row for each, with the mean over its DICOM slices
 
         Raises:
             P2pftlError: E301 if nothing can be read, E331 for images of another shape or range,
-                E601 if `masks` exists, E510 if it cannot be written, E620
+                E601 if `masks` exists, E510 if it cannot be written, E613 for `by`, E620
         """
         items = [item for part in inputs for item in ([part] if _is_one_input(part) else part)]
         if all(isinstance(item, str | PathLike) for item in items):
             files = [Path(item).expanduser() for item in items]
-            predictions = self._predict_files(files, Path(masks).expanduser())
+            predictions = self._predict_files(files, Path(masks).expanduser(), by)
+        elif by != "image":
+            problem = "images in memory name no series or study"
+            raise UsageError(codes.INVALID_OPTIONS, problem, fix="pass DICOM files, or no `by`")
         else:
             predictions = self._predict_images(items[0] if len(items) == 1 else items)
-        for note in predictions.notes:
-            print_text(f"note {note}")
+        for message in predictions.format_messages():
+            print_text(message)
         return make_table(predictions.rows, None)
 
     def _predict_images(self, images: Any) -> Predictions:
@@ -111,7 +115,7 @@ class Model:
         predictions.notes += notes
         return predictions
 
-    def _predict_files(self, files: list[Path], masks: Path) -> Predictions:
+    def _predict_files(self, files: list[Path], masks: Path, by: str) -> Predictions:
         from p2pftl.inference.prediction import predict_files
 
         if "masks" in self._trained.task.data_kinds and masks.exists():
@@ -119,7 +123,7 @@ class Model:
                 codes.OUTPUT_EXISTS, "exists", where=str(masks), fix="choose another folder"
             )
         try:
-            return predict_files(self._trained, files, masks)
+            return predict_files(self._trained, files, masks, by)
         except OSError as error:  # the readers have errors of their own
             raise trained_model.make_write_error(masks, error) from None
 

@@ -487,10 +487,18 @@ def report(
             show_default=False,
         ),
     ] = None,
+    images: Annotated[
+        bool,
+        typer.Option("--images", help="Also write cases.html: test images with saliency maps."),
+    ] = False,
 ) -> int:
     """Write the report of a run again, from its events."""
     from p2pftl.runner import run as runner
 
+    if images:
+        from p2pftl.inference.cases import write_run_cases
+
+        print_text(f"page {write_run_cases(folder)} (it shows patients' images)")
     return runner.rebuild_report(folder, scanner or ())
 
 

@@ -31,6 +31,14 @@ class ExportFormat(StrEnum):
     safetensors = "safetensors"
 
 
+class Level(StrEnum):
+    """What a row of predictions stands for."""
+
+    image = "image"
+    series = "series"
+    study = "study"
+
+
 class TrackerName(StrEnum):
     """Experiment tracker that receives the curves of a run."""
 
@@ -49,15 +57,25 @@ def predict(
     out: Annotated[
         Path, typer.Option(metavar="FILE", help="The table; masks go to a folder of its name.")
     ] = Path("predictions.csv"),
-    force: Annotated[bool, typer.Option("--force", help="Overwrite table and masks.")] = False,
+    by: Annotated[
+        Level, typer.Option(help="One line for each image, or DICOM series or study.")
+    ] = Level.image,
+    explain: Annotated[
+        bool, typer.Option("--explain", help="Also write a page of images with saliency maps.")
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the results.")] = False,
     trust: Trust = False,
 ) -> int:
     """Predict with a trained model on the CPU; write a table, and masks for segmentation."""
+    from p2pftl.inference.cases import CasePage
     from p2pftl.inference.prediction import predict_files
     from p2pftl.inference.trained_model import load_model, make_write_error
 
     trained, masks = load_model(model, trust), out.with_name(f"{out.stem}-masks")
-    if taken := [path for path in (out, masks) if path.exists() and not force]:
+    page = CasePage(trained) if explain else None
+    page_file = out.with_name(f"{out.stem}-cases.html")
+    outputs = (out, masks, page_file) if page else (out, masks)
+    if taken := [path for path in outputs if path.exists() and not force]:
         raise UsageError(
             codes.OUTPUT_EXISTS,
             "exists",
@@ -66,7 +84,7 @@ def predict(
         )
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        predictions = predict_files(trained, files, masks)
+        predictions = predict_files(trained, files, masks, by.value, with_examples=explain)
         table = predictions.format_csv().encode(errors="surrogateescape")
         write_atomically(out, table, mode=0o600)
         written = {row.get(key) for row in predictions.rows for key in ("mask", "dicom_seg")}
@@ -76,11 +94,14 @@ def predict(
     except OSError as error:
         raise make_write_error(out, error) from None
     print_text(f"model {model} ({trained.describe_check(trained.difference)})")
-    for note in predictions.notes:
-        print_text(f"note {note}")
+    for message in predictions.format_messages():
+        print_text(message)
     if trained.card["synthetic"]:
         print_text("note this model was trained on synthetic images")
     print_text(f"table {out} ({format_count(len(predictions.rows), 'line')})")
+    if page:
+        page.write(page_file, {"answers": predictions.examples}, images=predictions.images)
+        print_text(f"page {page_file} (it shows patients' images)")
     return 0
 
 

@@ -44,6 +44,12 @@ class _Threshold(_Strict):
     rule: str
 
 
+class _Familiar(_Strict):
+    mean: list[float]
+    std: list[_Length]
+    limit: _Length
+
+
 class _Card(_Strict):
     twin: str
     seed: Annotated[int, Interval(ge=0)]
@@ -56,6 +62,7 @@ class _Card(_Strict):
     outputs: dict[str, float]
     caveats: list[str]
     threshold: _Threshold | None = None
+    familiar: _Familiar | None = None
     answers: list[list[float]] | None = None
 
 
@@ -68,7 +75,9 @@ def check_card(card: Mapping[str, Any], where: str) -> None:
     try:
         _Card.model_validate(card)
     except ValidationError as error:
-        raise _make_error(".".join(map(str, error.errors()[0]["loc"])), where) from None
+        raise make_card_error(".".join(map(str, error.errors()[0]["loc"])), where) from None
+    if (familiar := card.get("familiar")) and len(familiar["mean"]) != len(familiar["std"]):
+        raise make_card_error("familiar", where)
 
 
 def check_card_for_task(card: Mapping[str, Any], task: TaskPolicy, where: str) -> None:
@@ -82,18 +91,19 @@ def check_card_for_task(card: Mapping[str, Any], task: TaskPolicy, where: str) -
     needed = {"size": not masks, "window": volumes or images["unit"] == "HU", "spacing": volumes}
     for key, is_needed in needed.items():
         if is_needed and images[key] is None:
-            raise _make_error(f"input.{key}", where)
+            raise make_card_error(f"input.{key}", where)
     nested = images.get("nested", {})
     if {*nested}.union(*nested.values()) - {*card["classes"]}:
-        raise _make_error("input.nested", where)
+        raise make_card_error("input.nested", where)
     if not card["classes"] and task.list_output_classes(("any",), trains=False):
-        raise _make_error("classes", where)
+        raise make_card_error("classes", where)
     if card.get("threshold") and len(card["classes"]) != 2:
-        raise _make_error("threshold", where)
+        raise make_card_error("threshold", where)
     if task.describe_outputs((0.0, 1.0)).keys() - card["outputs"].keys():
-        raise _make_error("outputs", where)
+        raise make_card_error("outputs", where)
 
 
-def _make_error(key: str, where: str) -> CheckpointError:
+def make_card_error(key: str, where: str) -> CheckpointError:
+    """Return the error for an entry of a card that is missing or wrong."""
     problem = f"its card has no usable {key}"
     return CheckpointError(codes.DAMAGED_STATE, problem, where=where, fix="copy it again")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby, islice
@@ -39,9 +40,13 @@ from p2pftl.data.volumes.scales import HU
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
 from p2pftl.errors import DataError, UsageError
+from p2pftl.inference.card_checks import make_card_error
+from p2pftl.inference.series import UNFAMILIAR, Row, add_joint_answers, check_level, join_rows
 from p2pftl.inference.trained_model import TrainedModel
+from p2pftl.tasks.familiarity import MIN_PATIENTS, measure_distances
 
 BATCH = 256  # images in memory at once
+MAX_EXAMPLES = 48
 
 _OTHER_CHANNEL = Reason(codes.NOT_A_CT_SLICE, "left out: by their names other channels than the CT")
 _FAINT = Reason(
@@ -51,8 +56,6 @@ _FAINT = Reason(
 _MASK = Reason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
 
 BOX_COLUMNS = ("class", "score", "left", "top", "right", "bottom")
-
-Row = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -71,12 +74,44 @@ class _Origin:
 _Batches = Iterator[tuple[list[_Origin], Cohort]]
 
 
+@dataclass(frozen=True)
+class Example:
+    """An input of the network [1, H, W], its row, and its place among all inputs, from 1."""
+
+    number: int
+    row: Row
+    image: npt.NDArray[np.float32]
+
+
 @dataclass
 class Predictions:
-    """A row for each image, volume or box, and notes on what reading left out or changed."""
+    """A row for each image, volume or box, and notes on what reading left out or changed.
+
+    Attributes:
+        warning: how many images are unlike the training images, "" if none is
+        examples: up to MAX_EXAMPLES of all `images`, in even steps; only if they were asked for
+    """
 
     rows: list[Row] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    warning: str = ""
+    examples: list[Example] = field(default_factory=list)
+    images: int = 0
+    _step: int = 1
+
+    def keep_examples(self, rows: Sequence[Row], cohort: Cohort) -> None:
+        """Count the next images, and keep some."""
+        for k, row in enumerate(rows):
+            if self.images % self._step == 0:
+                self.examples.append(Example(self.images + 1, row, cohort.images([k])[0]))
+            if len(self.examples) > MAX_EXAMPLES:
+                self.examples, self._step = self.examples[::2], 2 * self._step
+            self.images += 1
+
+    def format_messages(self) -> list[str]:
+        """Return the notes and the warning as lines for the terminal."""
+        lines = [f"note {note}" for note in self.notes]
+        return [*lines, f"warning {self.warning}"] if self.warning else lines
 
     def format_csv(self) -> str:
         """Return the rows as a CSV table."""
@@ -87,7 +122,14 @@ class Predictions:
         return text.getvalue()
 
 
-def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Predictions:
+def predict_files(
+    model: TrainedModel,
+    paths: Sequence[Path],
+    masks: Path,
+    by: str = "image",
+    *,
+    with_examples: bool = False,
+) -> Predictions:
     """Let a model answer for every image or volume in some files and folders.
 
     A file that cannot be read is left out and counted.
@@ -95,12 +137,15 @@ def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Pr
     Args:
         paths: DICOM, pictures or NIfTI, as the model was trained on; files, folders or zip files
         masks: folder for the masks of a segmentation
+        by: what a row stands for: "image", or a "series" or "study" of DICOM
+        with_examples: whether to keep some inputs of a classifier
 
     Raises:
-        P2pftlError: E301 if nothing can be read, E620 if the model cannot answer
+        P2pftlError: E301 if nothing can be read, E613 for `by`, E620 if the model cannot answer
     """
     import torch
 
+    check_level(model, by)
     images, result = model.card["input"], Predictions()
     size = images.get("read_size") or images["size"]
     result.notes += [*model.card["caveats"], *_check_dataset_range(model)]
@@ -112,8 +157,30 @@ def predict_files(model: TrainedModel, paths: Sequence[Path], masks: Path) -> Pr
             read = _read_slices if images["unit"] == "HU" else _read_pictures
             read = _read_boxes if images["slices"] else read
             for origins, cohort in read(path, images | {"size": size}, result.notes):
-                result.rows += _tabulate_answers(model, origins, cohort)
+                inputs = _prepare_input(model, cohort)
+                rows = [*_tabulate_answers(model, origins, inputs)]
+                result.rows += rows
+                result.keep_examples(rows if with_examples else (), inputs)
+    _report_familiarity(model, result)
+    if by == "image":
+        add_joint_answers(model, result.rows)
+    else:
+        result.rows = join_rows(model, result.rows, by)
     return result
+
+
+def _report_familiarity(model: TrainedModel, result: Predictions) -> None:
+    """Warn of images that are unlike the training images, or note that this is not known."""
+    if flagged := sum(row.get(UNFAMILIAR, False) for row in result.rows):
+        result.warning = (
+            f"{flagged} of {len(result.rows)} images are unlike the training images"
+            f" (column '{UNFAMILIAR}'): do not rely on their answers"
+        )
+    elif model.is_classifier and result.rows and UNFAMILIAR not in result.rows[0]:
+        result.notes.append(
+            "could not check whether the images are like the training images: that needs a"
+            f" finished run of {MIN_PATIENTS} or more patients, without differential privacy"
+        )
 
 
 def _check_dataset_range(model: TrainedModel) -> list[str]:
@@ -133,8 +200,6 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[Any]) -> Predictions
 
     They are rounded as its training images were: to whole HU, or else to whole levels.
     """
-    import torch
-
     origins = [_Origin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
     labels, form = np.zeros(len(pixels), np.int64), model.card["input"]
     cohort = Cohort(np.rint(pixels).astype(np.uint8), labels, "grey")
@@ -142,23 +207,43 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[Any]) -> Predictions
         centre, width = form["window"]
         hu = np.rint(centre + (pixels / 255 - 0.5) * width).astype(np.int16)
         cohort = Cohort(hu, labels, "HU", (centre, width))
-    with torch.no_grad():
-        return Predictions(
-            list(_tabulate_answers(model, origins, cohort)), [*model.card["caveats"]]
-        )
+    rows = _tabulate_answers(model, origins, _prepare_input(model, cohort))
+    result = Predictions([*rows], [*model.card["caveats"]])
+    _report_familiarity(model, result)
+    return result
+
+
+def _prepare_input(model: TrainedModel, cohort: Cohort) -> Cohort:
+    if not model.card["input"].get("read_size"):
+        return cohort
+    return Cohort(convert_to_grey(cohort, model.data.size), cohort.labels, "grey")
+
+
+def answer_images(model: TrainedModel, cohort: Cohort) -> list[Row]:
+    """Return the task's columns for each input, and whether it is unlike the training images."""
+    import torch
+
+    reference = model.card.get("familiar")
+    with torch.no_grad(), ExitStack() as stack:
+        batches = stack.enter_context(model.record_embeddings()) if reference else []
+        columns = dict(model.task.predict(model.network, cohort, model.card))
+    if reference:
+        embeddings = np.concatenate(batches)
+        if embeddings.shape != (len(cohort), len(reference["mean"])):
+            raise make_card_error("familiar", str(model.path))
+        is_familiar = measure_distances(reference, embeddings) <= reference["limit"]
+        columns[UNFAMILIAR] = (~is_familiar).tolist()
+    return [{name: values[k] for name, values in columns.items()} for k in range(len(cohort))]
 
 
 def _tabulate_answers(model: TrainedModel, origins: list[_Origin], cohort: Cohort) -> Iterator[Row]:
     """Yield a row for each image; of a detector one for each box, or an empty one for no box."""
-    if model.card["input"].get("read_size"):
-        cohort = Cohort(convert_to_grey(cohort, model.data.size), cohort.labels, "grey")
-    columns = model.task.predict(model.network, cohort, model.card)
-    for k, origin in enumerate(origins):
+    for origin, answer in zip(origins, answer_images(model, cohort), strict=True):
         if not model.task.is_detector:
-            yield origin.row | {name: values[k] for name, values in columns.items()}
+            yield origin.row | answer
             continue
         assert origin.restore_boxes is not None
-        found = columns["boxes"][k]
+        found = answer["boxes"]
         boxes = origin.restore_boxes(found[:, :4])
         rows = [
             (model.data.classes[int(kind)], score, *(round(edge, 2) for edge in box))
@@ -211,6 +296,7 @@ def _decode_slices(
                 if facts := reader.accept_pixels(entry, decoded.facts):
                     reader.notes.reasons["slices"] += entry.reasons
                     row = {"file": str(file.path), "frame": entry.header.frame + 1}
+                    row |= {"study": entry.header.study, "series": entry.header.series}
                     origin = _Origin(row, partial(_restore_slice_boxes, entry.header, size))
                     yield origin, facts, decoded.arrays["hu"][entry.header.frame]
 
@@ -243,8 +329,16 @@ def _read_boxes(path: Path, images: Any, notes: list[str]) -> _Batches:
     decoder = BoxDecoder((slices, size, size), tuple(images["spacing"]), window)
     for volume, hu, geometry in _read_volumes(path, images, notes):
         box = decoder.fit_box(hu, geometry)[None]
-        origin = _Origin({"file": str(volume.paths[0])})
+        origin = _Origin(_name_volume(volume))
         yield [origin], Cohort(box, np.zeros(1, np.int64), "HU", window)
+
+
+def _name_volume(volume: VolumeFiles) -> Row:
+    """Return the first file of a volume, and of a DICOM series its UIDs."""
+    if volume.nifti:
+        return {"file": str(volume.nifti)}
+    header = volume.read_first_header()
+    return {"file": str(volume.paths[0]), "study": header.study, "series": header.series}
 
 
 def _read_volumes(
@@ -296,5 +390,5 @@ def _segment_volumes(model: TrainedModel, path: Path, masks: Path, result: Predi
         reasons += changes
         ml = geometry.measure_ml(mask, len(names))
         sizes = {f"{name} ml": round(float(ml[own].sum()), 2) for name, own in structures.items()}
-        result.rows.append({"file": str(volume.paths[0]), **files, **sizes})
+        result.rows.append({**_name_volume(volume), **files, **sizes})
     result.notes += map(str, count_reasons(reasons, len(result.rows) - first, "masks"))

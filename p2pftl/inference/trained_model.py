@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -77,6 +77,31 @@ class TrainedModel:
     def difference(self) -> float | None:
         """How far the network is from the answers that its run recorded; None without any."""
         return self.measure_difference(self.network) if self.card.get("answers") else None
+
+    @property
+    def is_classifier(self) -> bool:
+        """Whether it answers with one class for each image or volume."""
+        return hasattr(self.task, "tabulate_probabilities")
+
+    @contextmanager
+    def record_embeddings(self) -> Iterator[list[Any]]:
+        """Yield a list that gets the embeddings [B, features] of each batch that is answered."""
+        from p2pftl.learning.distillation.losses import pool_embeddings
+
+        batches: list[Any] = []
+        with self._last_layer.register_forward_pre_hook(
+            lambda _, inputs: batches.append(pool_embeddings(inputs[0]).double().numpy())
+        ):
+            yield batches
+
+    @cached_property
+    def _last_layer(self) -> nn.Module:
+        """The layer whose input `EmbeddingHook` records in a run."""
+        from p2pftl.learning.networks.structure import list_used_modules
+
+        used = list_used_modules(self.network, lambda: self._probe(self.network))
+        layers = map(self.network.get_submodule, reversed(used))
+        return next(layer for layer in layers if [*layer.parameters(recurse=False)])
 
     def measure_difference(self, answer: Callable[[Tensor], object]) -> float:
         """Return how far a function is from the run's answers for the probe images.

@@ -100,7 +100,9 @@ class LiveResults:
         own_sinks = [self.summary, *(self._flaws.sinks if self._flaws else ())]
         self.journal = Journal(folder, planned, [*own_sinks, *sinks])
 
-    async def save_models(self, name: str, host: HostHandle, plan: Plan) -> None:
+    async def save_models(
+        self, name: str, host: HostHandle, plan: Plan, min_patients: int = 1
+    ) -> None:
         """Let the host of a twin that is done write its models, and answer its test images."""
         state = self.summary.last_state
         if self._answers and plan.has_common_classifier and is_evaluated(name, state):
@@ -109,7 +111,9 @@ class LiveResults:
             return
         card = complete_cards(describe_models(plan), state)[name]
         folder, digest = self.folder.absolute() / MODELS_FOLDER, self.journal.digest
-        await host.call("save_models", plan.scenario.files, plan, folder, card, digest)
+        await host.call(
+            "save_models", plan.scenario.files, plan, folder, card, digest, min_patients
+        )
 
     def judge(
         self, is_complete: bool, reasons: Sequence[str] = (), error: Exception | None = None

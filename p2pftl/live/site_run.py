@@ -257,7 +257,8 @@ class _SiteRun:
         try:
             for name, plan in self.plan.twins.items() if self.plan else ():
                 if name not in self._saved_models and self.node.drivers[name].state == "done":
-                    await self.results.save_models(name, self.hosts.by_name[name], plan)
+                    least = self.node.site.config.limits.min_patients
+                    await self.results.save_models(name, self.hosts.by_name[name], plan, least)
                     self._saved_models.add(name)
             if self._has_report or self._saved_models != self.node.site.config.twins.keys():
                 return

@@ -31,6 +31,7 @@ from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
 from p2pftl.simulation.interfaces import ModelSource
 from p2pftl.simulation.worker import ModelQuery
+from p2pftl.tasks.familiarity import record_reference
 from p2pftl.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.tasks.model_info import read_constants
 from p2pftl.tasks.probes import record_answers
@@ -61,6 +62,7 @@ def save_final_models(
     cards: Mapping[str, Mapping[str, Any]],
     frozen: FrozenPart,
     run_digest: str | None,
+    min_patients: int = 1,
 ) -> float | None:
     """Write the last model of each twin as a safetensors file.
 
@@ -73,6 +75,7 @@ def save_final_models(
         frozen: what all files hold or name besides, from `store_frozen_layers`
         run_digest: digest of the run; None before its end, when twins may be busy with a local
             training and are not asked for their answers
+        min_patients: a site's own limit for statistics of its patients
 
     Returns:
         The consensus distance (1/n) sum_i |x_i - mean|^2 of the shared parameters, not counting
@@ -85,7 +88,11 @@ def save_final_models(
     saved_names = _select_saved_names(plan)
     is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
     threshold = partial(describe_threshold, plan.threshold_rule, plan.last_round)
-    query = ModelQuery(partial(_describe_model, plan.scenario.task, plan.data_shape, threshold))
+    least = max(min_patients, getattr(plan.settings.knowledge, "min_patients", 1))
+    # No noise covers these statistics, so a private model has none.
+    familiar = None if plan.scenario.privacy else partial(record_reference, least, plan.last_round)
+    describe = partial(_describe_model, plan.scenario.task, plan.data_shape, threshold, familiar)
+    query = ModelQuery(describe)
     distance = _ConsensusDistance(_find_compared_ranges(plan))
     attackers = list_attackers(plan.scenario.attacks)
     for twin in living:
@@ -113,12 +120,15 @@ def _describe_model(
     policy: TaskPolicy,
     shape: DataShape,
     threshold: Callable[..., dict[str, Any]],
+    familiar: Callable[..., dict[str, Any] | None] | None,
     task: Task,
     vector: Vector,
     data: CurrentData,
 ) -> dict[str, Any]:
     """Return the entries of a card that only the process of the twin can compute."""
-    return {"answers": record_answers(policy, shape, task, vector), **threshold(task, vector, data)}
+    answers = record_answers(policy, shape, task, vector)
+    reference = familiar(task, vector, data) if familiar and answers else None
+    return {"answers": answers, "familiar": reference, **threshold(task, vector, data)}
 
 
 def _find_compared_ranges(plan: Plan) -> Ranges:

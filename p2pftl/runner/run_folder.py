@@ -27,6 +27,7 @@ from p2pftl.results.scanners import device_logs
 from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 
 SCENARIO_FILE = "scenario.yaml"
+CASES_FILE = "cases.html"
 STATE_FOLDER = "state"
 MODELS_FOLDER = "models"
 PREVIEWS_FOLDER = "previews"
@@ -109,7 +110,7 @@ class RunFolder:
                 shutil.rmtree(entry, ignore_errors=True)
             elif entry.suffix != KEEP_SUFFIX:
                 entry.unlink()
-        for name in (summary.SUMMARY_FILE, run_report.REPORT_FILE, AUDIT_FILE):
+        for name in (summary.SUMMARY_FILE, run_report.REPORT_FILE, AUDIT_FILE, CASES_FILE):
             (self.path / name).unlink(missing_ok=True)
 
     def close(self) -> None:
@@ -214,7 +215,7 @@ class RunFolder:
         remove_figures(self.path)
         for name in RUN_SUBFOLDERS:
             shutil.rmtree(self.path / name, ignore_errors=True)
-        for name in (*RUN_FILES, AUDIT_FILE):
+        for name in (*RUN_FILES, AUDIT_FILE, CASES_FILE):
             (self.path / name).unlink(missing_ok=True)
 
 

@@ -122,7 +122,7 @@ def test_volumes_are_compared_with_those_of_the_training_and_never_cached(
     monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "empty"))
     answers = predict_files(model, [tmp_path / "new"], tmp_path / "masks")
     assert [Path(row["file"]).name for row in answers.rows] == ["ct 2.nii"]
-    assert [note[:11] for note in answers.notes] == ["E320 1 of 8", "E320 6 of 6"]
+    assert [note[:11] for note in answers.notes[:-1]] == ["E320 1 of 8", "E320 6 of 6"]
     assert not (tmp_path / "empty").exists()
 
 
@@ -256,7 +256,8 @@ def test_the_command_writes_a_table_and_overwrites_nothing_unasked(
 ) -> None:
     model, table = run.path / "models/best/ct-01.safetensors", tmp_path / "answers.csv"
     arguments = ["predict", str(model), str(pictures), "--out", str(table)]
-    check, result = CliRunner().invoke(app, arguments).output.splitlines()
+    check, note, result = CliRunner().invoke(app, arguments).output.splitlines()
+    assert "could not check" in note
     assert "3 probe images" in check
     assert result == f"table {table} (24 lines)"
     assert table.read_text().startswith("file,prediction,p(clear),p(lesion)\n")

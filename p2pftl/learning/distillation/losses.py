@@ -199,7 +199,12 @@ class EmbeddingHook:
 
     def _record(self, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         (values,) = inputs
-        self.embeddings = values.flatten(2).mean(2) if values.dim() == 4 else values
+        self.embeddings = pool_embeddings(values)
+
+
+def pool_embeddings(values: Tensor) -> Tensor:
+    """Return features [B, C, H, W] averaged over their pixels, and others as they are."""
+    return values.flatten(2).mean(2) if values.dim() == 4 else values
 
 
 def compute_embeddings(

@@ -184,11 +184,18 @@ class Host:
         return self._step
 
     def save_models(
-        self, files: object, plan: Plan, folder: Path, card: Mapping[str, Any], digest: str
+        self,
+        files: object,
+        plan: Plan,
+        folder: Path,
+        card: Mapping[str, Any],
+        digest: str,
+        min_patients: int,
     ) -> None:
         """Write the twin's last and best model; see `run` and `save_final_models`."""
         frozen = store_frozen_layers(plan, folder)
-        save_final_models(plan, [self.name], self, folder, {self.name: card}, frozen, digest)
+        cards = {self.name: card}
+        save_final_models(plan, [self.name], self, folder, cards, frozen, digest, min_patients)
 
     def answer_tests(self, files: object, plan: Plan) -> TwinAnswers:
         """Return the answers of the twin's last model; see `run` and `ask_twin`."""

@@ -96,12 +96,17 @@ class Classification(NetworkTask):
         from p2pftl.tasks.image_network import compute_answers
 
         logits = compute_answers(network, cohort)
-        columns = tabulate_classes(logits, card["classes"])
-        chosen = choose_classes(logits.double().softmax(1).numpy(), card)
-        columns["prediction"] = [card["classes"][label] for label in chosen]
+        return self.tabulate_probabilities(logits.double().softmax(1).numpy(), card)
+
+    def tabulate_probabilities(
+        self, probabilities: npt.NDArray[np.float64], card: Mapping[str, Any]
+    ) -> dict[str, list[Any]]:
+        """Return the columns of `predict` for probabilities [N, classes]."""
+        names = card["classes"]
+        columns = {"prediction": [names[k] for k in choose_classes(probabilities, card)]}
+        columns |= {f"p({name})": probabilities[:, k].tolist() for k, name in enumerate(names)}
         if prior := card.get("own_prior"):
-            own = tabulate_classes(logits + logits.new_tensor(prior).log(), card["classes"])
-            columns["with site prior"] = own["prediction"]
+            columns["with site prior"] = [names[k] for k in (probabilities * prior).argmax(1)]
         return columns
 
     def build_task(self, setup: TwinSetup) -> Task:
