@@ -21,7 +21,7 @@ from p2pftl.report.pages.verdict import judge_run
 from p2pftl.results import record
 from p2pftl.results.formatting import format_count
 from p2pftl.results.run_record import load_run
-from p2pftl.results.summary import SUMMARY_FILE
+from p2pftl.results.summary import SUMMARY_FILE, read_metrics
 from p2pftl.results.table import Table
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def open(path: PathOrText) -> Run:
         ) from None
     try:
         opened = Run(folder, json.loads(content))
-        opened._repr_html_()  # reads all that the methods rely on, so that none fails later
+        _tabulate_scores(opened.summary)  # reads all that the methods rely on
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         problem = f"its {SUMMARY_FILE} is damaged, or not that of a run of p2pftl"
         fix = "give the folder of a run; p2pftl run --resume FOLDER writes its summary again"
@@ -134,13 +134,17 @@ class Run:
 
     def _repr_html_(self) -> str:
         """Return the outcome in words and the twins' test scores, for a notebook."""
-        run = load_run(self.path)
-        scores = {name: twin["test"] for name, twin in run.summary["twins"].items()}
-        metrics = list(run.metrics)[:4]
-        rows = [
-            [name, *(test.get(metric.key) for metric in metrics)]
-            for name, test in (*scores.items(), ("mean", run.summary["mean"]))
-        ]
-        table = Table(["twin", *(f">{metric.title}" for metric in metrics)], rows)
+        run, scores = load_run(self.path), _tabulate_scores(self.summary)
         sentences = *judge_run(run).sentences, describe_cloud_result(run.summary, ())
-        return render_page("run/notebook.html", "", run=run, sentences=sentences, scores=table)
+        return render_page("run/notebook.html", "", sentences=sentences, scores=scores)
+
+
+def _tabulate_scores(summary: Mapping[str, Any]) -> Table:
+    metrics = list(read_metrics(dict(summary)))[:4]
+    scores = {name: twin["test"] for name, twin in summary["twins"].items()}
+    rows = [
+        [name, *(None if test.get(one.key) is None else float(test[one.key]) for one in metrics)]
+        for name, test in (*scores.items(), ("mean", summary["mean"]))
+    ]
+    caption = f"{summary['name']} ({summary['status']}{', synthetic data' * summary['synthetic']})"
+    return Table(["twin", *(f">{metric.title}" for metric in metrics)], rows, caption)

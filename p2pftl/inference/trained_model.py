@@ -81,7 +81,7 @@ class TrainedModel:
     @property
     def is_classifier(self) -> bool:
         """Whether it answers with one class for each image or volume."""
-        return hasattr(self.task, "tabulate_probabilities")
+        return self.task.is_classifier
 
     @contextmanager
     def record_embeddings(self) -> Iterator[list[Any]]:

@@ -90,7 +90,9 @@ def describe_rates(classifier: SummaryDict) -> str:
         limits = f" ({low:.2f} to {high:.2f})" if low is not None else ""
         rates.append(f"{title} {format_metric(value, 2)}{limits}")
     positive = classifier["positive_class"]
-    return f"{'mean over classes' if positive is None else f'for {positive}'}: {', '.join(rates)}"
+    whose = "mean over classes" if positive is None else f"for {positive}"
+    whose += " (a guess: set evaluate.positive_class)" * classifier["positive_assumed"]
+    return f"{whose}, on {classifier['by_image']['images']:,} test images: {', '.join(rates)}"
 
 
 def describe_site_scores(document: SummaryDict) -> list[str]:

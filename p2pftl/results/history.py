@@ -199,6 +199,12 @@ class RunHistory:
         """Time of the last event, virtual seconds."""
         return self.last_state.now
 
+    @property
+    def has_merged(self) -> bool:
+        """Whether any twin has taken over something of another participant."""
+        records = self.last_state.records.last.values()
+        return any(a != b for a, b in self.influence) or any(one.used > 1 for one in records)
+
     def list_working_twins(self) -> list[str]:
         """Return all twins but those of other sites that were never seen at work."""
         rows = self.last_state.rows.values()

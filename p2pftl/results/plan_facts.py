@@ -92,6 +92,11 @@ class PlanFacts:
         return str(self.data.get("group", "patient"))
 
     @property
+    def has_partners(self) -> bool:
+        """Whether twins exchange anything, so that the local-only baseline is another run."""
+        return self.exchange and len(self.twins) > 1
+
+    @property
     def has_domains(self) -> bool:
         """Whether each twin has test images and classes of its own."""
         return any(twin.domain or twin.classes for twin in self.twins.values())

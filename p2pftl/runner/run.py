@@ -479,10 +479,9 @@ def write_results(
         reasons=outcome.reasons,
     )
     if outcome.answers:
-        local = None
-        if local_baseline and local_baseline.answers:
+        state, local = outcome.summary.last_state, None
+        if local_baseline and local_baseline.answers and state.facts.has_partners:
             local = local_baseline.answers, local_baseline.summary.last_state
-        state = outcome.summary.last_state
         document["evaluation"] = summarize_evaluation(outcome.answers, state, local)
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
     return document, run_report.write_run_report(folder) if report else None

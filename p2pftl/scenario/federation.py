@@ -239,8 +239,14 @@ class Federation:
         """
         wanted = self.scenario.save_predictions
         return (
-            self.catalogue.synthetic if wanted is None else wanted
-        ) and self.has_common_classifier
+            (self.catalogue.synthetic if wanted is None else wanted)
+            and self._has_common_classes
+            and "save_predictions=true" not in self.scenario.task.unsupported
+        )
+
+    @property
+    def _has_common_classes(self) -> bool:
+        return not (self.catalogue.classes_by_twin or self.scenario.data.permuted_labels)
 
     @property
     def last_round(self) -> int:
@@ -249,11 +255,7 @@ class Federation:
     @property
     def has_common_classifier(self) -> bool:
         """Whether all twins classify images into the same classes."""
-        return (
-            not self.catalogue.classes_by_twin
-            and "save_predictions=true" not in self.scenario.task.unsupported
-            and not self.scenario.data.permuted_labels
-        )
+        return self.scenario.task.is_classifier and self._has_common_classes
 
     @property
     def positive_class(self) -> tuple[int, bool] | None:

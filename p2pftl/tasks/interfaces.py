@@ -142,6 +142,8 @@ class TaskPolicy(Protocol):
             for all; runs that differ in other keys start from the same parameters
         has_class_logits: whether the network's output is the logits of classes, [B, classes, ...],
             so that a knowledge policy can compare the predictions of twins
+        is_classifier: whether it answers with one class for each image; its learner then has
+            `compute_logits`, and the policy `tabulate_probabilities`
         output_names: what a saved network returns, in order; see `is_detector`
     """
 
@@ -150,6 +152,7 @@ class TaskPolicy(Protocol):
     unsupported: ClassVar[Mapping[str, str]] = UNSUPPORTED_SETTINGS
     initial_settings: ClassVar[tuple[str, ...] | None] = None
     has_class_logits: ClassVar[bool] = False
+    is_classifier: ClassVar[bool] = False
     output_names: ClassVar[tuple[str, ...]] = ("outputs",)
 
     @property

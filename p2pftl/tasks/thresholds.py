@@ -17,9 +17,9 @@ from p2pftl.errors import ScenarioError, suggest_name
 DEFAULT_THRESHOLD = 0.5
 MIN_YOUDEN_IMAGES = 20
 """Of each class, unless the scenario asks for Youden's index: with fewer it mostly fits noise."""
-_NEGATIVE_NAME = re.compile(
-    r"(normal|healthy|neg(ative)?|benign|controls?|absent|false|none|no|0)$|(no|non|not)[-_ ]|non",
-    re.IGNORECASE,
+_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|^0$")  # also those of "CT_NonCOVID"
+_NEGATIVE_WORD = re.compile(
+    "normal|healthy|neg(ative)?|benign|controls?|absent|false|not?|non.*|without|0", re.IGNORECASE
 )
 
 
@@ -84,7 +84,7 @@ def find_positive_class(classes: Sequence[str], named: str | None) -> tuple[int,
         ScenarioError: E118 if `named` is no class
     """
     if named is None:
-        is_negative = [bool(_NEGATIVE_NAME.match(name)) for name in classes]
+        is_negative = [any(map(_NEGATIVE_WORD.fullmatch, _WORD.findall(name))) for name in classes]
         return int(is_negative != [False, True]), is_negative[0] == is_negative[1]
     if named not in classes:
         problem, where = f"the data have no class {named}", "evaluate.positive_class"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 LOCAL_BASELINE = "local training"
+MAX_NAME_LENGTH = 30  # of a class in a legend
 _CHANCE: dict[str, Any] = {"color": GREY, "linewidth": 0.9, "linestyle": ":"}
 
 
@@ -44,7 +46,8 @@ class RateChart:
             style: dict[str, Any] = {"c": PALETTE[number], "lw": 1.6, "zorder": 3}
             if name == LOCAL_BASELINE:
                 style = {"c": VERMILION, "lw": 1.1, "ls": "--"}
-            axes.plot(*curve, label=f" {name}", **style)  # an underscore would hide the label
+            label = name if len(name) <= MAX_NAME_LENGTH else f"{name[:MAX_NAME_LENGTH]}…"
+            axes.plot(*curve, label=f" {label}", **style)  # an underscore would hide the label
         if self.point:
             axes.plot(
                 *self.point, "o", c=BLUE, mec="white", ms=7, zorder=4, label="at the threshold"
@@ -113,5 +116,7 @@ def list_classifier_charts(classifier: Mapping[str, Any]) -> Charts:
 
 
 def _label_unit_square(axes: Axes, x_label: str, y_label: str) -> None:
-    axes.set(xlabel=x_label, ylabel=y_label, xlim=(-0.025, 1.025), ylim=(-0.035, 1.035))
+    axes.set_xlabel(textwrap.fill(x_label, 60, max_lines=2, placeholder="…"))
+    axes.set_ylabel(textwrap.fill(y_label, 30, max_lines=2, placeholder="…"))
+    axes.set(xlim=(-0.025, 1.025), ylim=(-0.035, 1.035))
     axes.grid()

@@ -37,8 +37,7 @@ BLUE, ORANGE, GREEN, PURPLE = "#0072b2", "#e69f00", "#009e73", "#cc79a7"
 SKY, VERMILION, YELLOW = "#56b4e9", "#d55e00", "#f0e442"
 GREY, PALE = "#555555", "#d9e9f4"
 GRID = "#e4e4e4"
-# For text on a colour map, which stays as it is in dark mode; "black" and "white" do not.
-ALWAYS_BLACK, ALWAYS_WHITE = "#010101", "#fefefe"
+ALWAYS_WHITE = "#fefefe"  # for text on a colour; "white" turns dark in dark mode
 PALETTE = (BLUE, ORANGE, GREEN, PURPLE, SKY, VERMILION, YELLOW)
 
 STYLE: dict[str, Any] = {

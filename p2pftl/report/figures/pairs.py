@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from p2pftl.report.figures.figure import (
-    ALWAYS_BLACK,
     ALWAYS_WHITE,
     BLUE,
     COLUMN_WIDTH,
@@ -70,12 +69,15 @@ class MatrixChart:
             yield name, *row
 
     def draw(self, axes: Axes) -> None:
-        from matplotlib import colormaps
+        from matplotlib.colors import LinearSegmentedColormap, to_rgba_array
 
         tints = self._compute_tints()
         top = 1.0 if self.kind == "counts" else float(np.abs(np.nan_to_num(tints)).max()) or 1.0
-        colours, bottom = ("RdBu", -top) if self.kind == "gains" else ("Blues", 0.0)
-        levels = colormaps[colours].resampled(COLOUR_LEVELS)
+        # towards transparent, not white, so that it suits a dark page too
+        colours, bottom = [(BLUE, 0.06), (BLUE, 1.0)], 0.0
+        if self.kind == "gains":
+            colours, bottom = [(VERMILION, 1.0), (GREY, 0.06), (BLUE, 1.0)], -top
+        levels = LinearSegmentedColormap.from_list("", to_rgba_array(colours), COLOUR_LEVELS)
         mesh = axes.pcolormesh(tints, cmap=levels, vmin=bottom, vmax=top, ec="white", lw=0.5)
         _add_colour_bar(axes, mesh, self.labels[2])
         characters = self._label_axes(axes)
@@ -83,7 +85,7 @@ class MatrixChart:
         if _measure_lines(list(texts.values())) <= characters + 0.5:
             font: dict[str, Any] = {"size": 8 if characters > 8 else 6, "ha": "center"}
             for (row, column), text in texts.items():
-                colour = ALWAYS_WHITE if abs(tints[row, column]) > 0.6 * top else ALWAYS_BLACK
+                colour = ALWAYS_WHITE if abs(tints[row, column]) > 0.65 * top else "black"
                 axes.text(column + 0.5, row + 0.5, text, color=colour, va="center", **font)
 
     def _label_axes(self, axes: Axes) -> float:
@@ -232,8 +234,6 @@ def _add_colour_bar(axes: Axes, colours: ScalarMappable, label: str) -> None:
     bar = axes.figure.colorbar(
         colours, ax=axes, label=textwrap.fill(label, 30), aspect=25, pad=0.03
     )
-    if bar.solids:
-        bar.solids.set_edgecolor("face")  # else viewers show seams
     bar.ax.spines[:].set_visible(False)
 
 

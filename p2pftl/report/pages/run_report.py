@@ -78,6 +78,7 @@ def render_run_report(run: RunRecord) -> str:
         run=run,
         verdict=judge_run(run, audit),
         audit=audit,
+        has_models=any(run.folder.glob("models/*.safetensors")),
         scanners=build_scanner_sections(run),
         take_figure=take_figure,
         first_charts=["roc", *first],

@@ -28,10 +28,8 @@ def tabulate_results(run: RunRecord) -> Table:
     columns: dict[str, Sequence[object]] = {
         "twin": [name + " (attacker)" * (name in attackers) for name in names]
     }
-    for metric in run.metrics:
-        # Means over the classes would be taken for the rates of the positive one, shown above.
-        if not (run.classifier and metric.key in ("precision", "recall")):
-            columns[f">{metric.title}"] = _mark_extremes(run, metric)
+    for metric in _list_metrics(run):
+        columns[f">{metric.title}"] = _mark_extremes(run, metric)
     columns[f">val. {lead.title}"] = [twin["validation"].get(lead.key) for twin in twins]
     if "privacy" not in run.summary:
         columns[">best model"] = [_format_best_model(twin.get("best")) for twin in twins]
@@ -77,14 +75,12 @@ def tabulate_data(run: RunRecord) -> Table:
 def tabulate_sites(run: RunRecord) -> Table:
     """Return a row for each twin of a live federation, and their sum."""
     twins, total = run.summary["sites"]["twins"], run.summary["sites"]["total"]
-    positive = run.classifier.get("positive_class")
+    positive, keys = run.classifier.get("positive_class"), [one.key for one in _list_metrics(run)]
 
     def list_results(entry: Mapping[str, Any], note: str) -> list[object]:
         scores, weighted = entry["test"] or {}, entry.get("weighted", ())
         rates = _compute_rates(scores, run.classes.index(positive)) if positive else []
-        values = [
-            format_metric(scores.get(key)) + "*" * (key in weighted) for key in run.metrics.keys
-        ]
+        values = [format_metric(scores.get(key)) + "*" * (key in weighted) for key in keys]
         return [entry["train_images"] or None, entry["test_images"] or None, note, *rates, *values]
 
     rows = [
@@ -102,7 +98,7 @@ def tabulate_sites(run: RunRecord) -> Table:
         rows[-1] += list_results(total, "final")
     headings = ["twin", "site", "state", ">rounds", ">training images", ">test images"]
     headings += ["test scores", *([">sensitivity", ">specificity"] if positive else [])]
-    return Table([*headings, *(f">{metric.title}" for metric in run.metrics)], rows)
+    return Table([*headings, *(f">{metric.title}" for metric in _list_metrics(run))], rows)
 
 
 def list_sample_slices(run: RunRecord) -> list[tuple[str, str, Path]]:
@@ -119,6 +115,12 @@ def list_sample_slices(run: RunRecord) -> list[tuple[str, str, Path]]:
             pictures[key] = name, format_scanner(scanner) + thickness, file
             bytes_left -= size
     return list(pictures.values())[:MAX_SLICES]
+
+
+def _list_metrics(run: RunRecord) -> list[Metric]:
+    # These means over the classes would be taken for the rates of the positive one.
+    hidden = ("precision", "recall") if run.classifier.get("positive_class") else ()
+    return [metric for metric in run.metrics if metric.key not in hidden]
 
 
 def _join_columns(columns: Mapping[str, Sequence[object]]) -> Table:

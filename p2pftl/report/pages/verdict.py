@@ -19,6 +19,7 @@ from p2pftl.results.privacy import describe_promise
 from p2pftl.results.run_record import RunRecord
 from p2pftl.results.secure_aggregation import describe_exposure
 from p2pftl.results.suspicion import abbreviate_names
+from p2pftl.terminal_text import join_names
 
 FEW_TEST_PATIENTS = 30
 Interval = Sequence[Any] | None
@@ -65,7 +66,7 @@ def format_value(value: float | None, metric: Metric = _SHARE, sign: str = "") -
     """Format a share in percent or, with the `sign` "+", in points; else with three decimals."""
     if value is None:
         return NO_VALUE
-    if not metric.is_share:
+    if not metric.is_share or metric.key == AUROC.key:
         return f"{value:{sign}.3f}".replace("-", "−")
     return f"{100 * value:+.1f}\u00a0points".replace("-", "−") if sign else format_percent(value)
 
@@ -103,7 +104,10 @@ def _judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
 def _describe_classifier(run: RunRecord) -> str:
     classifier = run.classifier
     scores, positive = classifier["by_image"], classifier["positive_class"]
-    tested = format_count(scores["images"], f"{'synthetic ' * run.synthetic}test image")
+    kind = "synthetic " * run.synthetic + "internal " * any(
+        m.test == "left_out" for m in run.metrics
+    )
+    tested = format_count(scores["images"], f"{kind}test image")
     if run.facts.group == "patient":
         tested += f" of {format_count(scores['patients'], 'patient')}"
     tested += " of this site" * bool(run.site)
@@ -140,7 +144,7 @@ def _judge_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
         for metric in others
     ]
     margin = estimated.get("margin")
-    if local and local["margin"].get(lead.key) is not None:
+    if local and run.facts.has_partners and local["margin"].get(lead.key) is not None:
         margin = margin or [local["margin"][lead.key], None, None]
         figures.append(_make_figure(f"{lead.title} against local", margin, lead, "+"))
     return _describe_mean(run), _describe_margin(run, lead, margin), figures * (value is not None)
@@ -161,9 +165,9 @@ def _describe_mean(run: RunRecord) -> str:
 
 def _describe_margin(run: RunRecord, metric: Metric, margin: Interval) -> str:
     """Say whether learning together beat local training by `metric`."""
+    if run.is_live or not run.facts.has_partners:
+        return "This run has no comparison with local training."
     if not margin:
-        if run.is_live or not run.facts.exchange:
-            return "This run has no comparison with local training."
         return "It was not compared with local training (local_baseline: true does that)."
     value, low, high = margin
     if not value:
@@ -194,6 +198,22 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
 
 def _list_limits(run: RunRecord) -> Iterator[str]:
     test, group = run.summary.get("evaluation", {}).get("flow", {}).get("test"), run.facts.group
+    for metric in run.metrics.leading_on_all_tests:
+        is_telling = metric.test == "left_out" or (metric.test and metric is run.metrics.leading)
+        if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
+            yield f"{metric.heading}: {format_value(value, metric)}."
+    if (auroc := run.classifier.get("by_image", {}).get("auroc")) and (auroc[1] or 0) <= 0.5:
+        yield "The test does not show that the model is better than guessing."
+    if run.classifier.get("positive_assumed"):
+        yield "Which class is the positive one is a guess: set evaluate.positive_class."
+    counts = run.classifier.get("by_image", {}).get("labels", ())
+    if missing := [name for name, count in zip(run.classes, counts, strict=False) if not count]:
+        yield f"No test image is of {join_names(missing)}."
+    state, honest = run.state, run.state.honest_rows
+    if state.status and (early := sum(row.round < state.rounds for row in honest)):
+        yield f"{early} of {format_count(len(honest), 'twin')} did not do all rounds."
+    if run.facts.has_partners and state.status and not run.history.has_merged:
+        yield "No twin merged the model of another."
     if run.synthetic:
         yield "The images are synthetic, so the figures say nothing about patients."
     elif group != "patient":
@@ -208,10 +228,6 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         yield "The run was attacked, as scripted; the figures are those of the honest twins."
     if (sums := run.facts.secure_aggregation) and not sums["exposed"]:
         yield f"From the sums of secure aggregation {describe_exposure(sums)}."
-    for metric in run.metrics.leading_on_all_tests:
-        is_telling = metric.test == "left_out" or (metric.test and metric is run.metrics.leading)
-        if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
-            yield f"{metric.heading}: {format_value(value, metric)}."
     if spent := run.summary.get("privacy"):
         yield format_sentence(describe_promise(spent, bool(run.site)))
     if not run.synthetic and not run.facts.data.get("tests", {}).get("left_out"):

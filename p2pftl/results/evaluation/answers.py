@@ -119,6 +119,8 @@ class Answers:
         """
         by_class = [self.score_class(label) for label in self.judged_classes]
         scores = {key: average_estimates([one[key] for one in by_class]) for key in by_class[0]}
+        for key in ("ppv", "npv"):  # leaving out a class that is never predicted would flatter
+            scores[key] = scores[key] if all(one[key] for one in by_class) else None
         ones = np.ones(len(self.labels))
         errors = ((self.probabilities - self.truth) ** 2).sum(2).mean(0)
         errors /= 1 if self.positive is None else 2

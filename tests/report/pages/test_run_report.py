@@ -304,6 +304,18 @@ def test_the_verdict_is_only_as_strong_as_the_interval(tmp_path, margin, words):
     assert ("CI" in verdict.figures[3].detail) == bool(margin)
 
 
+def test_the_verdict_claims_no_comparison_without_partners_and_counts_twins_that_stopped(tmp_path):
+    alone = judge_run(load_run(save(tmp_path / "alone", twins=1, rounds=2)))
+    assert "no comparison" in alone.sentences[1]
+    assert len(alone.figures) == 3
+    run = load_run(save(tmp_path / "lost", lost=True))
+    run.state.rows["ct-02"].round = 1
+    lost = judge_run(run)
+    assert lost.faults
+    assert any(re.match("[12] of 8 twins", limit) for limit in lost.limits)
+    assert not any("merged" in limit for limit in lost.limits)
+
+
 def test_the_story_says_how_each_incident_was_survived():
     history = build_history((0.0, event) for event in staged())
     told = {

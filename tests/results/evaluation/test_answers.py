@@ -75,6 +75,11 @@ def test_scores_of_three_classes_are_those_of_scikit_learn():
     assert values["brier"] == pytest.approx(metrics.brier_score_loss(true, probabilities))
 
 
+def test_a_class_that_is_never_predicted_leaves_the_mean_ppv_undefined():
+    answers = draw_answers(classes=3)
+    assert replace(answers, probabilities=answers.probabilities * (1, 1, 0)).score()["ppv"] is None
+
+
 def test_a_patient_gets_the_mean_probability_and_mixed_ones_are_left_out():
     answers = draw_answers()
     labels = answers.labels.copy()
@@ -185,6 +190,9 @@ def test_few_validation_images_leave_the_threshold_at_one_half_unless_asked():
         (("covid", "normal"), None, (0, False)),
         (("COVID", "non-COVID"), None, (0, False)),
         (("normal", "nodule"), None, (1, False)),
+        (("CT_COVID", "CT_NonCOVID"), None, (0, False)),
+        (("Malignant cases", "Normal cases"), None, (0, False)),
+        (("abnormal", "normal"), None, (0, False)),
         (("0", "1"), None, (1, False)),
         (("soft", "bone"), None, (1, True)),
         (("covid", "normal"), "normal", (1, False)),
