@@ -46,6 +46,7 @@ class Case:
         image, heat: PNG files; the map is transparent, to be laid over the image
         probability: of the class `answer`
         truth: the true class, "" if unknown
+        file: its folder and name, so that the image can be found
     """
 
     number: int
@@ -55,6 +56,7 @@ class Case:
     probability: float
     truth: str
     is_unfamiliar: bool
+    file: str
 
 
 class CasePage:
@@ -66,7 +68,7 @@ class CasePage:
 
     def __init__(self, model: TrainedModel) -> None:
         if not model.is_classifier or model.card["input"]["slices"]:
-            problem = "saliency maps are made for classifiers of 2-D images only"
+            problem = "saliency maps are made for single-label classifiers of 2-D images only"
             fix = "leave out --explain or --images"
             raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
         require_extra("explain", "a saliency map")
@@ -96,11 +98,12 @@ class CasePage:
             row[f"p({answer})"],
             row.get("truth", ""),
             row.get(UNFAMILIAR, False),
+            str(Path(*Path(row["file"]).parts[-2:])),
         )
 
 
 def write_run_cases(run: Path) -> Path:
-    """Write the worst errors and some correct answers of the first honest twin for its test images.
+    """Write the worst errors and some correct answers of an honest twin that did most rounds.
 
     Raises:
         P2pftlError: E501 if the run has no models, E503 if its data have changed, E510, E620 for
@@ -112,14 +115,17 @@ def write_run_cases(run: Path) -> Path:
         fix = "use p2pftl predict MODEL FILES --explain"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(run), fix=fix)
     files = list_model_files(run)
-    twin = min(files, key=lambda name: name in record.state.attackers)
+    state = record.state
+    twin = min(
+        files, key=lambda name: (name in state.attackers, -state.get_participant(name).round)
+    )
     model = load_model(files[twin], trust=True)  # the run's scenario builds this network as well
     page, plan = CasePage(model), restore_plan(run)
     samples, source = plan.shards[twin].test, plan.scenario.data.source
     classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
     cohort = source.read(samples)
     rows = [
-        row | {"truth": classes[sample.label]}
+        row | {"truth": classes[sample.label], "file": sample.file}
         for row, sample in zip(answer_images(model, cohort), samples, strict=True)
     ]
     errors, correct = _rank_answers(rows)

@@ -66,7 +66,7 @@ def format_value(value: float | None, metric: Metric = _SHARE, sign: str = "") -
     """Format a share in percent or, with the `sign` "+", in points; else with three decimals."""
     if value is None:
         return NO_VALUE
-    if not metric.is_share or metric.key == AUROC.key:
+    if not metric.is_share or metric.tested_key == AUROC.key:
         return f"{value:{sign}.3f}".replace("-", "−")
     return f"{100 * value:+.1f}\u00a0points".replace("-", "−") if sign else format_percent(value)
 
