@@ -217,7 +217,7 @@ def test_a_comparison_runs_goes_on_and_is_the_same_again(tmp_path: Path) -> None
     table = list(csv.DictReader((out / "summary.csv").read_text(encoding="utf-8").splitlines()))
     assert "| variant |" in (out / "summary.md").read_text(encoding="utf-8")
     assert r"\toprule" in (out / "summary.tex").read_text(encoding="utf-8")
-    assert {row["resampled"] for row in table if row["metric"] == "f1"} == {"seeds"}
+    assert {row["resampled"] for row in table if row["low"]} == {"seeds"}  # each has new patients
     rows = list(csv.DictReader((out / "compare.csv").read_text(encoding="utf-8").splitlines()))
     assert {(row["variant"], row["seed"]) for row in rows} == {
         (name, seed) for name in ("gossip", "fedavg", "local", "pooled") for seed in "12"

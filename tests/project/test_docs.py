@@ -402,7 +402,7 @@ def test_an_example_metric_stands_wherever_a_known_one_does(
     assert f">s{title}</th>" in (run / "report.html").read_text()
     page = (desk / "pair" / "compare.html").read_text()
     assert f"<h3>S{title}</h3>" in page
-    assert f"Test s{title} by round" in page
+    assert f"Test s{title} by round" in (desk / "pair" / "charts.json").read_text()
 
 
 def test_extending_lists_every_seam_once_with_its_protocol() -> None:
