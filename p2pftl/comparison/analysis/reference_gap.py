@@ -13,7 +13,7 @@ HALF_OF_LOSS = 0.5
 def describe_interval(ratio: Ratio) -> str:
     """Return the interval of a share in percent, or say that there is none."""
     if ratio.interval is None:
-        return "too uncertain for an interval"
+        return "these seeds give no interval"
     return f"95 % interval {100 * ratio.interval[0]:.0f} to {100 * ratio.interval[1]:.0f} %"
 
 
