@@ -86,7 +86,7 @@ def test_an_unknown_task_is_summarized_and_reported_by_its_own_metrics(tmp_path:
     page = write_run_report(tmp_path).read_text(encoding="utf-8")
     for title in ("boundary distance", "Dice", "volume error", "kappa"):
         assert f">{title}</th>" in page
-    assert "Exchange brought" in page
+    assert "is better than local training" in page
     mark = f"▲ {min(distances.values()):.3f}"
     assert mark in page
 

@@ -72,6 +72,7 @@ def test_lines_show_them_written_out(display: Any, foreign_run: list[Event]) -> 
     assert not CONTROL_CHARACTERS.search(stream.getvalue())
 
 
+@pytest.mark.charts
 def test_the_report_shows_them_written_out(tmp_path: Path, foreign_run: list[Event]) -> None:
     shown = write_report(recorded(tmp_path, foreign_run))
     assert r"\x1b]0;OWNED\x07\x1b[2J\x9b31m\u202e" in shown

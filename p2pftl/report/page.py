@@ -91,6 +91,7 @@ def _create_environment() -> Environment:
         "names": join_names,
         "percent": formatting.format_percent,
         "png": _embed_png,
+        "printable": escape_control_characters,
         "seconds": formatting.format_seconds,
         "sentence": formatting.format_sentence,
         "setting": formatting.format_setting,

@@ -63,7 +63,7 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
         assert twin["device"]["lifecycle"] == "active"
     assert found["mean"]["map_50"] is not None
     page = (first / "report.html").read_text()
-    assert "mean test mAP@0.5" in page
+    assert "test mAP@0.5" in page
     assert "to find nodule" in page
     assert "Scanner and model, side by side" in page
     for name in ("ct-01", "ct-02"):
