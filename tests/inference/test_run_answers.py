@@ -53,7 +53,16 @@ def test_last_and_best_models_name_their_run_and_answer_as_there(run: p2pftl.Run
     models = [run.twin(name, best=best) for name in run.twins for best in (False, True)]
     assert {model.card["run_digest"] for model in models} == {run.summary["digest"]}
     assert all("probe images are those" in repr(model) for model in models)
-    assert models[0].card["answers"] != models[1].card["answers"]
+    # No fall is significant on so few validation images, so the best model is the last.
+    assert models[0].card["answers"] == models[1].card["answers"]
+
+
+def test_an_earlier_best_model_has_answers_of_its_own(
+    pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pftl.metrics.Metric.is_significantly_worse", lambda *_: True)
+    run = train(tmp_path, describe_pictures(pictures), rounds=2)
+    assert run.twin("ct-01").card["answers"] != run.twin("ct-01", best=True).card["answers"]
 
 
 def test_changed_parameters_fail_although_their_digest_is_right(

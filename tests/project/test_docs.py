@@ -662,6 +662,7 @@ def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: No
         "source/",
         "privacy/",
         "audit.json",
+        "cases.html",
         "sinks/",
     }
 
