@@ -79,7 +79,8 @@ class CasePage:
         """Write groups of images, for the owner of the file alone; raise E510 if that fails."""
         cases = {name: [*map(self._explain, examples)] for name, examples in groups.items()}
         title = f"Cases of {self.model.card['twin']}"
-        page = render_page("cases/page.html", title, card=self.model.card, **cases, **counts)
+        facts = {"card": self.model.card, "notes": self.model.list_notes()}
+        page = render_page("cases/page.html", title, **facts, **cases, **counts)
         try:
             write_atomically(file, page, mode=0o600)
         except OSError as error:

@@ -148,7 +148,7 @@ def predict_files(
     check_level(model, by)
     images, result = model.card["input"], Predictions()
     size = images.get("read_size") or images["size"]
-    result.notes += [*model.card["caveats"], *_check_dataset_range(model)]
+    result.notes += [*model.list_notes(), *_check_dataset_range(model)]
     with torch.no_grad():
         for path in paths:
             if "masks" in model.task.data_kinds:
@@ -208,7 +208,7 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[Any]) -> Predictions
         hu = np.rint(centre + (pixels / 255 - 0.5) * width).astype(np.int16)
         cohort = Cohort(hu, labels, "HU", (centre, width))
     rows = _tabulate_answers(model, origins, _prepare_input(model, cohort))
-    result = Predictions([*rows], [*model.card["caveats"]])
+    result = Predictions([*rows], model.list_notes())
     _report_familiarity(model, result)
     return result
 

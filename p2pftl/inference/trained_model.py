@@ -30,6 +30,7 @@ from p2pftl.tasks.probes import (
     measure_difference,
     select_answers,
 )
+from p2pftl.tasks.thresholds import DEFAULT_THRESHOLD
 from p2pftl.terminal_text import print_text
 
 if TYPE_CHECKING:
@@ -82,6 +83,17 @@ class TrainedModel:
     def is_classifier(self) -> bool:
         """Whether it answers with one class for each image or volume."""
         return self.task.is_classifier
+
+    def list_notes(self) -> list[str]:
+        """Return its caveats, and a note on a threshold other than 0.5."""
+        notes, threshold = list(self.card["caveats"]), self.card.get("threshold")
+        if threshold and threshold["value"] != DEFAULT_THRESHOLD:
+            positive = self.data.classes[threshold["positive"]]
+            notes.append(
+                f"the model answers {positive} if its probability is above"
+                f" {threshold['value']:.3g} (threshold: {threshold['rule']})"
+            )
+        return notes
 
     @contextmanager
     def record_embeddings(self) -> Iterator[list[Any]]:

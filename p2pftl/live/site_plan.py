@@ -93,7 +93,7 @@ def build_site_federation(
         catalogue=catalogue or Catalogue((), classes, synthetic=False, unit="HU"),
         acquired_shards=shards or {},
         acquired_by={name: scenario.build_scanner(name) for name in topology.names},
-    )
+    ).check_operating_point()
 
 
 def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, Federation]:

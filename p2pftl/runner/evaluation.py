@@ -105,6 +105,9 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         subgroups["vendor"] = [text.partition(" ")[0] for text in acquisitions]
         subgroups["kernel"] = acquisitions  # its name means something only with the vendor
         subgroups["scanner"] = [s.scanner * (s.scanner != s.acquisition) for s in samples]
+        pairs = {*zip(sites, subgroups["scanner"], strict=True)}
+        if len(pairs) == len({*sites}) == len({*subgroups["scanner"]}):
+            del subgroups["scanner"]  # the same groups as the sites
     positive, is_assumed = plan.positive_class or (None, False)
     return HeldOutSet(
         _count_flow(plan),

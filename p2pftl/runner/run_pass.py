@@ -140,9 +140,8 @@ class RunPass:
             try:
                 conductor = flaws.conductor = self._start_participants(point, saver)
                 self.has_started = True
-                outcome.consensus = self._conduct(conductor, dispatch, saver, early_stopping, flaws)
-                living, state = self._list_living(conductor), run_summary.last_state
-                outcome.answers = collect_answers(self.plan, living, self.executor, state)
+                results = self._conduct(conductor, dispatch, saver, early_stopping, flaws)
+                outcome.consensus, outcome.answers = results
                 outcome.status = flaws.make_last_event().status
             except KeyboardInterrupt:
                 pass
@@ -204,13 +203,13 @@ class RunPass:
         saver: RunSaver,
         early_stopping: EarlyStopping | None,
         flaws: RunFlaws,
-    ) -> float | None:
+    ) -> tuple[float | None, RunAnswers]:
         """Run to the end, save the run now and then, and the models at the end.
 
         These name the digest that the run will have with the last event from `flaws`.
 
         Returns:
-            The consensus distance, see `save_final_models`.
+            The consensus distance, see `save_final_models`; and the answers for the test images.
 
         Raises:
             KeyboardInterrupt: it has to end, and is saved if there was time for it
@@ -233,7 +232,10 @@ class RunPass:
                 if not conductor.paused:
                     self.interrupts.continue_saving()
                     digest = dispatch.recorder.preview_digest(flaws.make_last_event())
-                    return self._save_models(conductor, complete_cards(cards, flaws.state), digest)
+                    final = complete_cards(cards, flaws.state)
+                    consensus = self._save_models(conductor, final, digest)
+                    living = self._list_living(conductor)
+                    return consensus, collect_answers(self.plan, living, self.executor, flaws.state)
                 if early_stopping and (early_end := early_stopping.apply(conductor)):
                     dispatch(early_end)
                 if not saver.is_due():

@@ -56,14 +56,15 @@ class Federation:
     left_out_shards: Mapping[str, Shard] = field(default_factory=dict)
     source_facts: Mapping[str, Any] = field(default_factory=dict)
 
-    def __post_init__(self) -> None:
-        """Raise E118 or E128 if the positive class or a threshold does not fit the data."""
+    def check_operating_point(self) -> Self:
+        """Return itself; raise E118 or E128 if `evaluate` does not fit the classes."""
         for key in () if self.positive_class else ("positive_class", "threshold", "sensitivity"):
             if getattr(self.scenario.evaluate, key) is not None:
                 problem = "this is for a classifier with two classes, the same at all twins"
                 raise ScenarioError(
                     codes.CONFLICTING_SETTINGS, problem, where=f"evaluate.{key}", fix="leave it out"
                 )
+        return self
 
     @property
     def topology(self) -> Topology:
@@ -322,7 +323,7 @@ def build_federation(scenario: Scenario) -> Federation:
         acquired_shards=shards,
         acquired_by=scanners,
         left_out_shards=left_out_shards,
-    )
+    ).check_operating_point()
 
 
 def drop_unused_settings(scenario: Scenario) -> Scenario:

@@ -168,7 +168,8 @@ def _describe_margin(run: RunRecord, metric: Metric, margin: Interval) -> str:
     if run.is_live or not run.facts.has_partners:
         return "This run has no comparison with local training."
     if not margin:
-        return "It was not compared with local training (local_baseline: true does that)."
+        advice = " (local_baseline: true does that)" * (run.summary["status"] == "done")
+        return f"It was not compared with local training{advice}."
     value, low, high = margin
     if not value:
         return f"Local training reached the same {metric.title}."
@@ -182,7 +183,7 @@ def _describe_margin(run: RunRecord, metric: Metric, margin: Interval) -> str:
         )
     if low <= 0 <= high:
         return f"This test does not show that it differs from local training ({change})."
-    return f"That is {better} than each site training alone ({change})."
+    return f"On average that is {better} than a site training alone ({change})."
 
 
 def _list_faults(run: RunRecord) -> Iterator[str]:

@@ -66,6 +66,7 @@ def test_the_summary_has_what_scikit_learn_makes_of_the_answers_of_predict(folde
         scores = np.array([float(row["p(covid)"]) for row in rows])
         said.append(np.array([row["prediction"] == "covid" for row in rows]))
         assert threshold["rule"] == "sensitivity"
+        assert f"above {threshold['value']:.3g}" in result.output
         assert (said[-1] == (scores > threshold["value"])).all()
         areas.append(metrics.roc_auc_score(true, scores))
     scores = classifier["by_image"]

@@ -82,7 +82,10 @@ class Embedded:
     def embed_images(self, model: Vector, cohort: Cohort, *_: object) -> Any:
         return cohort.pixels
 
-    def score(self, vector: Vector, split: str, *_: object) -> Mapping[str, Any]:
+    def compute_logits(self, *_: object) -> tuple[None, None]:
+        return None, None
+
+    def score_outputs(self, logits: None, split: str, *_: object) -> Mapping[str, Any]:
         return {"loss": 0.0} if split == "train" else {}
 
 
