@@ -497,8 +497,9 @@ def report(
 
     if images:
         from p2pftl.inference.cases import write_run_cases
+        from p2pftl.live.site_plan import restore_twin
 
-        print_text(f"page {write_run_cases(folder)} (it shows patients' images)")
+        print_text(f"page {write_run_cases(folder, restore_twin)} (it shows patients' images)")
     return runner.rebuild_report(folder, scanner or ())
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,7 @@ from p2pftl.report.page import render_page
 from p2pftl.results.run_record import load_run
 from p2pftl.runner.restored_plan import restore_plan
 from p2pftl.runner.run_folder import CASES_FILE
+from p2pftl.scenario.federation import Federation
 from p2pftl.tasks.probes import draw_probes
 
 MAX_ERRORS, MAX_CORRECT = 12, 8
@@ -103,25 +104,25 @@ class CasePage:
         )
 
 
-def write_run_cases(run: Path) -> Path:
+def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation]) -> Path:
     """Write the worst errors and some correct answers of an honest twin that did most rounds.
 
+    Args:
+        restore_at_site: returns the data of a twin, if the run is that of a live site
+
     Raises:
-        P2pftlError: E501 if the run has no models, E503 if its data have changed, E510, E620 for
-            the run of a site or a model without saliency maps
+        P2pftlError: E501 if the run has no models, E503 if its data have changed, E510, E620 for a
+            model without saliency maps
     """
     record = load_run(run)
-    if record.site:
-        problem = "the test images of a site's run cannot be read again"
-        fix = "use p2pftl predict MODEL FILES --explain"
-        raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(run), fix=fix)
     files = list_model_files(run)
     state = record.state
     twin = min(
         files, key=lambda name: (name in state.attackers, -state.get_participant(name).round)
     )
     model = load_model(files[twin], trust=True)  # the run's scenario builds this network as well
-    page, plan = CasePage(model), restore_plan(run)
+    page = CasePage(model)
+    plan = restore_at_site(run, twin) if record.site else restore_plan(run)
     samples, source = plan.shards[twin].test, plan.scenario.data.source
     classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
     cohort = source.read(samples)

@@ -18,8 +18,9 @@ from p2pftl.data.site import get_declared_classes, list_site_samples, split_site
 from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
 from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, FederationFile
-from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin
+from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
 from p2pftl.scenario.federation import Federation, drop_unused_settings
+from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
@@ -29,6 +30,7 @@ from p2pftl.world.world import World
 DATA_KEYS = ("path", "manifest", "boxes", "annotations")
 """Keys of `data` that say where the files are, which each site sets for itself."""
 SIMULATED_DATA_KEYS = ("split", "left_out_sites", "permuted_labels")
+SPLIT_FILE = "split.json"
 TERMS_FOLDER = "terms"
 FEW_TEST_PATIENTS = 10
 
@@ -177,17 +179,40 @@ def locate_data(twin: SiteTwin, data: Mapping[str, Any]) -> dict[str, str]:
     return files
 
 
+def restore_twin(run: Path, name: str) -> Federation:
+    """Return the data of a twin for a run folder of its site, without changing that site's files.
+
+    Raises:
+        P2pftlError: if the site or its data cannot be read, E640 if it no longer has this twin
+    """
+    site, path = open_site(run.absolute().parent), run / TERMS_FOLDER / SCENARIO_ENTRY
+    if name not in site.config.twins or not path.is_file():
+        problem, fix = f"the site has no terms or data for {name}", "use p2pftl predict --explain"
+        raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
+    values = parse_yaml(path.read_text(encoding="utf-8"), str(path)).value
+    files = locate_data(site.config.twins[name], values["data"])
+    scenario = load_site_scenario(values, path, files, str(site.folder.absolute() / SITE_CACHE))
+    data, catalogue = scenario.data, list_site_samples(scenario.data.source, scenario.seed)
+    record = _read_split_record(site)
+    shard, _ = split_site(catalogue, site.keys.exchange, data.test, data.validation, record)
+    return build_site_federation(scenario, catalogue, {name: shard})
+
+
+def _read_split_record(site: Site) -> dict[str, str]:
+    # One record for all twins and federations: a model may live on as another's first weights.
+    file = site.folder / SPLIT_FILE
+    try:
+        return dict(json.loads(file.read_text(encoding="ascii"))) if file.exists() else {}
+    except (OSError, ValueError):
+        problem, fix = "the record of trained patients cannot be read", "restore it from a backup"
+        raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(file), fix=fix) from None
+
+
 def _split_data(scenario: Scenario, site: Site, name: str) -> Federation:
     data = scenario.data
     catalogue = list_site_samples(data.source, scenario.seed)
     scenario.task.check_data(catalogue)
-    # One record for all twins and federations: a model may live on as another's first weights.
-    file = site.folder / "split.json"
-    try:
-        earlier = json.loads(file.read_text(encoding="ascii")) if file.exists() else {}
-    except (OSError, ValueError):
-        problem, fix = "the record of trained patients cannot be read", "restore it from a backup"
-        raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(file), fix=fix) from None
+    earlier = _read_split_record(site)
     shard, record = split_site(catalogue, site.keys.exchange, data.test, data.validation, earlier)
     if len(shard.train) > (most := site.config.twins[name].max_samples):
         problem = f"has {len(shard.train):,} training images, and its card allows {most:,}"
@@ -195,7 +220,7 @@ def _split_data(scenario: Scenario, site: Site, name: str) -> Federation:
         raise UsageError(codes.INVALID_SITE, problem, fix=fix)
     if record != earlier:
         with translate_disk_errors("the split"):
-            write_atomically(file, json.dumps(record), mode=0o600, durable=True)
+            write_atomically(site.folder / SPLIT_FILE, json.dumps(record), mode=0o600, durable=True)
     if (tested := len({sample.patient for sample in shard.test})) < FEW_TEST_PATIENTS:
         count = format_count(tested, f"test {catalogue.group}")
         problem = f"only {count}: its scores are very uncertain"

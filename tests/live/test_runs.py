@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from p2pftl import codes, events
+from p2pftl.inference.trained_model import load_model
 from p2pftl.results.record import read_events
 from p2pftl.scenario.load import load_scenario
 from tests.data.ct_volume import make_volume, write_nifti
@@ -263,3 +264,11 @@ def test_a_site_below_its_least_number_of_patients_publishes_no_record(tmp_path:
         (2, ["ct-02"])
     ] * 3
     assert summary["own_prior"]["without"]["accuracy"] == pytest.approx(summary["mean"]["accuracy"])
+    tested = {name: twin["test_images"] for name, twin in summary["sites"]["twins"].items()}
+    by_twin = summary["evaluation"]["classifier"]["subgroups"]["site"]
+    assert {name: scores["images"] for name, scores in by_twin.items()} == tested
+    assert load_model(file.parent / "models/ct-02.safetensors").card["familiar"] is None
+    split = (tmp_path / "north/site/split.json").read_bytes()
+    assert p2pftl(tmp_path, "report", file.parent, "--images").exit_code == 0
+    assert f"of {tested['ct-01']} test image" in (file.parent / "cases.html").read_text()
+    assert (tmp_path / "north/site/split.json").read_bytes() == split
