@@ -24,7 +24,7 @@ from p2pftl.results import record
 
 HERE = Path(__file__).parent
 WIDTH, HEIGHT = 126, 22  # cells
-PAGE = (1200, 1420)  # pixels
+PAGE = (1200, 740)  # pixels
 LARGEST = 300_000  # bytes
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 OPTIONS = (
