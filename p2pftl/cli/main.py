@@ -493,14 +493,15 @@ def report(
     ] = False,
 ) -> int:
     """Write the report of a run again, from its events."""
-    from p2pftl.runner import run as runner
+    from p2pftl.report.pages.run_report import write_run_report
 
     if images:
         from p2pftl.inference.cases import write_run_cases
         from p2pftl.live.site_plan import restore_twin
 
         print_text(f"page {write_run_cases(folder, restore_twin)} (it shows patients' images)")
-    return runner.rebuild_report(folder, scanner or ())
+    print_text(f"report {write_run_report(folder, scanner or ())}")
+    return 0
 
 
 @app.callback(invoke_without_command=True)

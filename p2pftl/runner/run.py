@@ -626,14 +626,6 @@ def replay_run(path: Path, speed: float | None) -> int:
     return DONE
 
 
-def rebuild_report(path: Path, scanners: Sequence[str] = ()) -> int:
-    """Rebuild the report of a run from its events and summary, with all charts of `scanners`."""
-    from p2pftl.report.pages import run_report
-
-    print_text(f"report {run_report.write_run_report(path, scanners)}")
-    return DONE
-
-
 def _collect_versions() -> dict[str, str]:
     versions = {"p2pftl": __version__, "python": platform.python_version()}
     names = ["torch", "torchvision", "ray", "numpy", "networkx", "pydicom"]

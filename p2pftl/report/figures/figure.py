@@ -178,6 +178,9 @@ class Figure:
         with _use_style(HTML_STYLE | {"svg.hashsalt": self.title}), warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Glyph .* missing")  # the browser has the fonts
             figure = _draw_chart(self.chart, width, "")
+            if engine := figure.get_layout_engine():  # with one, savefig would draw twice
+                engine.execute(figure)
+                figure.set_layout_engine(None)
             figure.savefig(content, format="svg", metadata=UNDATED["svg"])
         return _adapt_to_page(content.getvalue(), self.title)
 

@@ -24,7 +24,7 @@ from p2pftl.results.suspicion import ROUNDS_FOR_SUSPICION
 
 REPORT_FILE = "report.html"
 SOURCE_FOLDER = "source"  # folder of the run of a source task
-MAX_FIRST_ROWS = 16  # a chart with a row for each of more twins does not fit the first screen
+MAX_CHART_ROWS = 24  # of more twins, only tables have a row for each
 
 
 def write_run_report(folder: Path, full_scanners: Collection[str] = ()) -> Path:
@@ -69,7 +69,8 @@ def render_run_report(run: RunRecord) -> str:
         return next((figures.pop(name) for name in names if name in figures), None)
 
     lead, audit = run.metrics.leading.key, protocol.load_audit(run)
-    by_twin = [f"{lead}_by_twin"] * (len(run.summary["twins"]) <= MAX_FIRST_ROWS)
+    has_few_twins = len(run.state.rows) <= MAX_CHART_ROWS
+    by_twin = [f"{lead}_by_twin"] * has_few_twins
     first = [*by_twin, lead] if run.local_baseline else [lead, *by_twin]
     federation = f", federation {run.state.fingerprint}" * bool(run.site)
     return render_page(
@@ -78,6 +79,7 @@ def render_run_report(run: RunRecord) -> str:
         run=run,
         verdict=judge_run(run, audit),
         audit=audit,
+        has_few_twins=has_few_twins,
         has_models=any(run.folder.glob("models/*.safetensors")),
         scanners=build_scanner_sections(run),
         take_figure=take_figure,

@@ -76,7 +76,7 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
         assert "SIEMENS" in line
         assert f"{found['twins'][name]['test']['map_50']:.3f}" in line
         assert "none" in line
-    assert "validation mAP@0.5" in page.lower() or "Too few rounds" in page
+    assert "val. mAP@0.5" in page
     for name in ("ct-01", "ct-02"):
         colours = {
             tuple(pixel)
