@@ -34,6 +34,7 @@ from p2pftl.live.privacy_account import PrivacyAccount
 from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
 from p2pftl.protocol.messaging import find_round_partners
 from p2pftl.protocol.security.key_files import KeyFolder
+from p2pftl.report.pages.run_report import write_run_report
 from p2pftl.report.terminal.console_log import RunDisplay
 from p2pftl.report.terminal.live import choose_display
 from p2pftl.results.record import EVENTS_FILE
@@ -265,7 +266,10 @@ class _SiteRun:
             if self._saved_models and self.node.presence.list_unfinished():
                 self._mirror.update()
                 wall = self.results.journal.wall_seconds
-                write_results(self.folder, self._judge(None), None, self.executor, wall)
+                outcome = self._judge(None)
+                write_results(self.folder, outcome, None, self.executor, wall, report=False)
+                # Its charts take seconds, in which the others must still be served.
+                await asyncio.to_thread(write_run_report, self.folder)
             self._has_report = True
         except HostDied:  # its driver revives it
             return
