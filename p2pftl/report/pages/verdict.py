@@ -63,11 +63,11 @@ def judge_run(run: RunRecord, audit: Audit | None = None) -> Verdict:
 
 
 def format_value(value: float | None, metric: Metric = _SHARE, sign: str = "") -> str:
-    """Format a share in percent or, with the `sign` "+", in points; else with three decimals."""
+    """Format a share in percent or, with the `sign` "+", in points; else as a plain number."""
     if value is None:
         return NO_VALUE
     if not metric.is_share or metric.tested_key == AUROC.key:
-        return f"{value:{sign}.3f}".replace("-", "−")
+        return f"{value:{sign}.{3 if abs(value) < 10 else 1}f}".replace("-", "−")
     return f"{100 * value:+.1f}\u00a0points".replace("-", "−") if sign else format_percent(value)
 
 
