@@ -7,6 +7,8 @@ READY := $(VENV)/ready
 DEV := $(VENV)/dev-ready
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 OUT ?=
+TESTS ?=
+PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder
 
 export OMP_NUM_THREADS ?= 1
 
@@ -37,19 +39,19 @@ demo-hospital: $(VENV)/pacs-ready
 test: $(DEV)
 	@# With PYTHONDONTWRITEBYTECODE, as in many containers, each process of a test would compile it anew.
 	$(BIN)/python -m compileall -q p2pftl
-	$(BIN)/python -m pytest -n 2 --dist loadgroup --no-loadscope-reorder
+	$(BIN)/python -m pytest $(PARALLEL) $(TESTS)
 
 test-all: $(VENV)/docs-ready
 	$(INSTALL) --editable '.[mlflow,wandb]'
 	@# dp-accounting asks for an older attrs than ours, and works with ours
 	$(INSTALL) --no-deps dp-accounting dm-tree
-	$(BIN)/python -m pytest -m 'not live'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not live' $(TESTS)
 
 test-live:
 	@test "$$(id -u)" = 0 && (for tool in Orthanc dciodvfy storescu faketime ip nft tc tinyproxy; do command -v $$tool || exit; done) >/dev/null \
 		|| { echo "make test-live needs root and the Debian packages dcmtk, dicom3tools, faketime, iproute2, nftables, orthanc and tinyproxy-bin" >&2; exit 1; }
 	@$(MAKE) --no-print-directory --silent $(DEV)
-	$(BIN)/python -m pytest -m live
+	$(BIN)/python -m pytest -m live $(TESTS)
 
 simulate: $(DEV)
 	$(BIN)/python -m tests.fault_simulator $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(FIRST),--first $(FIRST))
