@@ -2,7 +2,7 @@
 
 answer    from the last of 300 slices of 512 x 512 to the answer in the PACS, less the quiet time,
           against `p2pftl predict` and against a prediction in a process that has the model loaded
-memory    resident memory of the node while it receives, learns and answers 1,000 small studies
+memory    private memory of the node while it receives, learns and answers 1,000 small studies
 
 python -m benchmarks.pacs answer|memory [--executor ray|local] [--quiet-seconds 5] [--out FILE.json]
 """
@@ -126,6 +126,12 @@ def measure_answer(running: RunningSite) -> Iterator[Row]:
         yield {"series": number + 1} | {key: round(value, 2) for key, value in figures.items()}
 
 
+def read_private_megabytes(process: psutil.Process) -> float:
+    """Leave out mapped files: Linux drops their pages at any time, which would hide a leak."""
+    memory = process.memory_full_info()
+    return float(memory.rss - memory.shared + memory.swap) / 1e6
+
+
 def measure_memory(running: RunningSite) -> Iterator[Row]:
     assert running.site.process is not None
     node = psutil.Process(running.site.process.pid)
@@ -135,7 +141,7 @@ def measure_memory(running: RunningSite) -> Iterator[Row]:
             with suppress(psutil.Error):
                 name = "node" if process == node else "others"
                 name = "actors" if process.name().startswith("ray::") else name
-                megabytes[name] = megabytes.get(name, 0.0) + process.memory_info().rss / 1e6
+                megabytes[name] = megabytes.get(name, 0.0) + read_private_megabytes(process)
         figures = {f"{name}_megabytes": round(size, 1) for name, size in megabytes.items()}
         yield {"studies": len(running.labels), "seconds": round(seconds, 1), **figures}
 
