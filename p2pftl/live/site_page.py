@@ -178,6 +178,7 @@ def format_overview(site: Site) -> list[str]:
         studies = ", ".join([f"{twin.studies.received:,} received", *parts])
         state = content.format_lifecycle(twin.scanner.lifecycle)
         lines.append(f"{name}: scanner {state}; studies: {studies}")
+    lines += (f"{count:,} {outcome}" for outcome, count in overview.outcomes.items())
     answers = ", ".join(f"{n:,} {state}" for state, n in overview.answers.states.items())
     lines.append(f"answers: {(answers or 'none yet') if site.config.pacs.answers else 'off'}")
     page = site.folder / PAGE_FILE

@@ -96,8 +96,7 @@ def run_site(
                 runner = hosts.make_torch_runner(plan.dataless.scenario.files, ANSWER_HOST)
                 with block_signals():
                     run.pacs = stack.enter_context(SitePacs(admission, plan.dataless, runner))
-                run.links["page"] = str(site.folder / PAGE_FILE)
-                view.show_status(f"page {run.links['page']}")
+                view.show_status(f"page {site.folder / PAGE_FILE}")
             outcome = run.run(interrupts)
         code = run.finish(outcome)
         if outcome.ran_to_end:

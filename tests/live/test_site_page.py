@@ -228,7 +228,9 @@ def test_a_scanners_page_follows_its_log(desk: Desk) -> None:
 def test_the_status_has_the_main_counts(desk: Desk, tmp_path: Path) -> None:
     add_series(desk.store, "a")
     add_answer(desk.store, "a", "sent", age=0)
-    studies, answers = format_overview(desk.site)
+    desk.store.count_outcome("broken", 3)
+    studies, refused, answers = format_overview(desk.site)
+    assert refused.startswith("3 refused (0xC000)")
     assert studies.endswith("1 received, 1 waiting for a label")
     assert answers == "answers: 1 sent"
     assert format_overview(make_site(tmp_path / "mute", answers=False))[-1] == "answers: off"
