@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby, islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -43,7 +43,7 @@ from p2pftl.errors import DataError, UsageError
 from p2pftl.inference.card_checks import make_card_error
 from p2pftl.inference.series import UNFAMILIAR, Row, add_joint_answers, check_level, join_rows
 from p2pftl.inference.trained_model import TrainedModel
-from p2pftl.tasks.familiarity import MIN_PATIENTS, measure_distances
+from p2pftl.tasks.familiarity import MIN_PATIENTS, Floats, compute_histogram, measure_distances
 
 BATCH = 256  # images in memory at once
 MAX_EXAMPLES = 48
@@ -173,7 +173,7 @@ def _report_familiarity(model: TrainedModel, result: Predictions) -> None:
             f"{flagged} of {len(result.rows)} images are unlike the training images"
             f" (column '{UNFAMILIAR}'): do not rely on their answers"
         )
-    elif model.is_classifier and result.rows and UNFAMILIAR not in result.rows[0]:
+    elif model.task.checks_inputs and result.rows and UNFAMILIAR not in result.rows[0]:
         result.notes.append(
             "could not check whether the images are like the training images: that needs a"
             f" finished run of {MIN_PATIENTS} or more patients, without differential privacy"
@@ -225,12 +225,16 @@ def answer_images(model: TrainedModel, cohort: Cohort) -> list[Row]:
         batches = stack.enter_context(model.record_embeddings()) if reference else []
         columns = dict(model.task.predict(model.network, cohort, model.card))
     if reference:
-        embeddings = np.concatenate(batches)
-        if embeddings.shape != (len(cohort), len(reference["mean"])):
-            raise make_card_error("familiar", str(model.path))
-        is_familiar = measure_distances(reference, embeddings) <= reference["limit"]
-        columns[UNFAMILIAR] = (~is_familiar).tolist()
+        columns[UNFAMILIAR] = _flag_unfamiliar(model, np.concatenate(batches), len(cohort))
     return [{name: values[k] for name, values in columns.items()} for k in range(len(cohort))]
+
+
+def _flag_unfamiliar(model: TrainedModel, features: Floats, count: int) -> list[bool]:
+    """Return whether each of `count` inputs is unlike the training data; NaN counts as unlike."""
+    reference = model.card["familiar"]
+    if features.shape != (count, len(reference["mean"])):
+        raise make_card_error("familiar", str(model.path))
+    return [not one <= reference["limit"] for one in measure_distances(reference, features)]
 
 
 def _tabulate_answers(model: TrainedModel, origins: list[_Origin], cohort: Cohort) -> Iterator[Row]:
@@ -376,10 +380,21 @@ def list_structures(model: TrainedModel) -> Structures:
     return dict(zip(names, list_labels(nested, names), strict=True))
 
 
-def segment_volumes(
-    model: TrainedModel, path: Path, notes: list[str]
-) -> Iterator[tuple[VolumeFiles, Array, Geometry]]:
-    """Yield each volume in a folder or file, its mask on its own voxels, and their geometry.
+class SegmentedVolume(NamedTuple):
+    """A volume and its label map [D, H, W], on its own voxels.
+
+    Attributes:
+        is_unfamiliar: whether it is unlike the training volumes; None if the model cannot tell
+    """
+
+    volume: VolumeFiles
+    mask: Array
+    geometry: Geometry
+    is_unfamiliar: bool | None
+
+
+def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterator[SegmentedVolume]:
+    """Segment each volume in a folder or file.
 
     Call it without gradients. It adds to `notes` what reading left out or changed.
     """
@@ -391,17 +406,21 @@ def segment_volumes(
         voxels = resample_image(hu, geometry, grid)
         cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)
         (answer,) = model.task.predict(model.network, cohort, model.card)["mask"]
-        yield volume, restore_labels(answer, grid, geometry), geometry
+        flag = None
+        if model.card.get("familiar"):
+            (flag,) = _flag_unfamiliar(model, compute_histogram(voxels, window)[None], 1)
+        yield SegmentedVolume(volume, restore_labels(answer, grid, geometry), geometry, flag)
 
 
 def _write_masks(model: TrainedModel, path: Path, masks: Path, result: Predictions) -> None:
     """Write the mask of each volume; add a row with its files and each structure's ml."""
     structures, first, reasons = list_structures(model), len(result.rows), []
-    for volume, mask, geometry in segment_volumes(model, path, result.notes):
+    for volume, mask, geometry, is_unfamiliar in segment_volumes(model, path, result.notes):
         stem = masks / f"{len(result.rows) + 1:04d}"
         files, changes = write_masks(mask, geometry, volume, structures, stem)
         reasons += changes
         ml = geometry.measure_ml(mask, len(structures))
         sizes = {f"{name} ml": round(float(ml[own].sum()), 2) for name, own in structures.items()}
-        result.rows.append({**_name_volume(volume), **files, **sizes})
+        flag = {} if is_unfamiliar is None else {UNFAMILIAR: is_unfamiliar}
+        result.rows.append({**_name_volume(volume), **files, **sizes, **flag})
     result.notes += map(str, count_reasons(reasons, len(result.rows) - first, "masks"))

@@ -88,8 +88,8 @@ def save_final_models(
     is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
     threshold = partial(describe_threshold, plan.threshold_rule, plan.last_round)
     least = max(min_patients, getattr(plan.settings.knowledge, "min_patients", 1))
-    # No noise covers these statistics, so a private classifier has none.
-    is_checked = hasattr(plan.scenario.task, "tabulate_probabilities") and not plan.scenario.privacy
+    # No noise covers these statistics, so a private model has none.
+    is_checked = plan.scenario.task.checks_inputs and not plan.scenario.privacy
     familiar = partial(record_reference, least, plan.last_round) if is_checked else None
     describe = partial(_describe_model, plan.scenario.task, plan.data_shape, threshold, familiar)
     query = ModelQuery(describe)

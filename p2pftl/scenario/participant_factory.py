@@ -181,7 +181,7 @@ class ParticipantFactory:
         """Return the images of a twin, by split."""
         shard = self.shards[name]
         train = self._permute_labels(name, self.source.read(shard.train))
-        if isinstance(train, Cohort):
+        if isinstance(train, Cohort | VolumeCohort):
             train = replace(train, patients=number_patients(shard.train))
         cohorts = {
             "train": train,

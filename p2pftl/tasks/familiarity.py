@@ -2,6 +2,10 @@
 
 The distance is that of Mahalanobis (Lee et al. 2018) with a diagonal covariance. Model files are
 handed on, so they get only the mean and the deviation of each feature over many patients.
+
+A segmentation network sees only patches, so the features of a volume are its intensity histogram
+(Vasiliuk et al. 2023, Limitations of out-of-distribution detection in 3D medical image
+segmentation).
 """
 
 from __future__ import annotations
@@ -13,6 +17,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.data.volumes.cohort import Volume, VolumeCohort
+from p2pftl.data.volumes.grid import find_box
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.params import Vector
 from p2pftl.utils.rng import make_generator
@@ -21,6 +27,7 @@ MIN_PATIENTS = 10
 MAX_IMAGES = 256  # more would cost time, and hardly change a mean
 MAX_FEATURES = 8192  # more would bloat the card
 FOLDS = 5
+BINS = 32
 SHRINKAGE = 0.1  # of each variance towards their mean: a feature may never vary in a small sample
 LIMIT_DEVIATIONS = 3.0  # above the mean logarithm of the distances of held-out patients
 
@@ -53,6 +60,9 @@ def record_reference(
     if min(len(np.unique(each)) for each in known) < max(min_patients, MIN_PATIENTS):
         return None
     rows = _choose_rows(patients, max(MAX_IMAGES, min_patients))
+    if isinstance(cohort, VolumeCohort):
+        features = [compute_histogram(cohort.volumes[row], cohort.window) for row in rows]
+        return fit_reference(np.stack(features), patients[rows])
     sample = replace(cohort, pixels=cohort.pixels[rows], labels=cohort.labels[rows])
     with torch.random.fork_rng(devices=[]):
         try:
@@ -60,6 +70,20 @@ def record_reference(
         except Exception:  # code of the user's own must not cost a finished run its models
             return None
     return fit_reference(embeddings, patients[rows])
+
+
+def compute_histogram(volume: Volume, window: tuple[float, float]) -> Floats:
+    """Return the square roots [BINS] of the shares of a volume's voxels in equal parts of a window.
+
+    Args:
+        volume: [D, H, W] in HU; values beyond the window count for its ends, as for the network
+        window: centre and width, HU
+    """
+    limits = window[0] - window[1] / 2, window[0] + window[1] / 2
+    volume = volume[find_box(volume, limits[0])]  # some sources keep the air around the patient
+    counts = sum(np.histogram(plane.clip(*limits), BINS, limits)[0] for plane in volume)
+    # Without the root, the variance of air would hide that of all tissues.
+    return np.asarray(np.sqrt(counts / volume.size))
 
 
 def fit_reference(embeddings: Floats, patients: Integers) -> dict[str, Any] | None:

@@ -125,6 +125,7 @@ class TaskPolicy(Protocol):
             so that a knowledge policy can compare the predictions of twins
         is_classifier: whether it answers with one class for each image; its learner then has
             `compute_logits`, and the policy `tabulate_probabilities`
+        checks_inputs: whether a saved model flags inputs that are unlike its training data
         output_names: what a saved network returns, in order; see `is_detector`
     """
 
@@ -134,6 +135,7 @@ class TaskPolicy(Protocol):
     initial_settings: ClassVar[tuple[str, ...] | None] = None
     has_class_logits: ClassVar[bool] = False
     is_classifier: ClassVar[bool] = False
+    checks_inputs: ClassVar[bool] = False
     output_names: ClassVar[tuple[str, ...]] = ("outputs",)
 
     @property

@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
 from p2pftl import __version__, codes
+from p2pftl.data.cohort import Cohort
 from p2pftl.errors import P2pftlError, ScenarioError
 from p2pftl.learning.config import (
     Compute,
@@ -26,7 +28,7 @@ from p2pftl.learning.config import (
 )
 from p2pftl.learning.distillation.extension import ParameterExtension
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
-from p2pftl.learning.distillation.losses import train_with_distillation
+from p2pftl.learning.distillation.losses import compute_embeddings, train_with_distillation
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import (
     CurrentData,
@@ -246,6 +248,12 @@ class NetworkLearner(LocalTask):
         if self.preview_path is not None and split == "test" and round == self.last_round:
             self.policy.draw_results(predict, cohort, self.preview_path)
         return scores
+
+    def embed_images(
+        self, vector: Vector, cohort: Cohort, round: int, data: CurrentData
+    ) -> npt.NDArray[np.float64]:
+        """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""
+        return compute_embeddings(self.cache, vector, cohort, self.count_frozen(round, data))
 
     @torch.no_grad()
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:

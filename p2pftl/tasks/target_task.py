@@ -18,6 +18,7 @@ class TargetTask(NetworkTask):
 
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("targets", "volume_targets")
     initial_settings: ClassVar[tuple[str, ...] | None] = ()
+    checks_inputs: ClassVar[bool] = True
     unsupported: ClassVar[Mapping[str, str]] = {
         key: reason
         for key, reason in NetworkTask.unsupported.items()

@@ -20,7 +20,7 @@ from p2pftl.inference.prediction import MAX_EXAMPLES, predict_files
 from p2pftl.inference.series import UNFAMILIAR, join_rows
 from p2pftl.inference.trained_model import load_model
 from p2pftl.runner.run_folder import RunFolder
-from p2pftl.tasks.familiarity import fit_reference, measure_distances
+from p2pftl.tasks.familiarity import compute_histogram, fit_reference, measure_distances
 from tests.data.hospital import write_studies
 from tests.inference.conftest import describe_pictures, list_test_files, train
 
@@ -48,6 +48,12 @@ def test_a_patient_with_many_images_does_not_decide_the_mean() -> None:
     assert reference is not None
     assert reference["mean"] == [28.5]
     assert fit_reference(np.ones((100, 3)), patients) is None
+
+
+def test_the_histogram_of_a_volume_is_that_of_the_window_without_the_air_around_it() -> None:
+    volume = np.array([[[45, -1000, 45, 3000]]], np.int16)
+    shares = compute_histogram(np.pad(volume, 3, constant_values=-1000), (40, 320)) ** 2
+    assert shares[[0, 16, 31]] == pytest.approx([0.25, 0.5, 0.25])
 
 
 def test_other_images_are_flagged_with_one_warning(

@@ -70,10 +70,10 @@ def write_images(folder: Path, hu: Any = None, **tags: Any) -> list[Path]:
     return files
 
 
-def train_model(kind: str, folder: Path) -> Trained:
-    """Train on 8 patients; the odd ones are brighter."""
+def train_model(kind: str, folder: Path, patients: int = 8, **changes: Any) -> Trained:
+    """Train on some patients; the odd ones are brighter."""
     lines = ["file,label,mm,a,b"]
-    for k in range(8):
+    for k in range(patients):
         hu, mask = make_volume(k)
         lines.append(f"d/{k},{('clear', 'Läsion' if kind == 'volume' else 'lesion')[k % 2]}")
         lines[-1] += f",{100 + k},{k % 2},{k // 2 % 2}"
@@ -101,7 +101,7 @@ def train_model(kind: str, folder: Path) -> Trained:
     }
     data, others = settings[kind]
     data |= {"structures": {"liver": "liver"}} if kind == "segmentation" else {}
-    run = train(folder / "run", data, **others).path
+    run = train(folder / "run", data, **others, **changes).path
     source = load_scenario(run / "scenario.yaml").data.source
     return Trained(run / f"models/{TWIN}.safetensors", source, source.list_samples({}, 0).samples)
 

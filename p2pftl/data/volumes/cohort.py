@@ -61,6 +61,7 @@ class VolumeCohort:
         spacing_mm: (z, y, x), the same for all volumes
         window: (centre, width) in HU, for scaling to [0, 1]
         originals: one per patient; empty if `masks` are the originals
+        patients: [N], the number of each volume's patient, where one may have several volumes
     """
 
     volumes: Sequence[Volume]
@@ -71,9 +72,14 @@ class VolumeCohort:
     structures: tuple[str, ...]
     originals: Sequence[OriginalMasks] = ()
     nested: Nesting = field(default_factory=dict)
+    patients: npt.NDArray[np.int64] | None = None
 
     def __len__(self) -> int:
         return len(self.volumes)
+
+    def get_patients(self) -> npt.NDArray[np.int64]:
+        """Return `patients`, [N]; without them every volume counts as one."""
+        return np.arange(len(self)) if self.patients is None else self.patients
 
     def get_original(self, row: int) -> OriginalMasks:
         """Return the masks against which the answer for a patient is scored."""

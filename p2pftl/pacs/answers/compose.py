@@ -110,10 +110,11 @@ def _compose_segmentation(model: TrainedModel, order: Order) -> Answer:
 
     notes = model.list_notes()
     with torch.no_grad():
-        volume, mask, geometry = _take_only([*segment_volumes(model, order.folder, notes)])
-    label = _complete_label(model, order, None, notes)
+        volumes = [*segment_volumes(model, order.folder, notes)]
+    volume, mask, geometry, is_unusual = _take_only(volumes)
+    label = _complete_label(model, order, is_unusual, notes)
     if content := encode_segmentation(mask, geometry, volume, list_structures(model), label):
-        return Answer(content, None)
+        return Answer(content, is_unusual)
     raise DataError(codes.MALFORMED_HEADER, "the series lacks elements that a SEG needs")
 
 

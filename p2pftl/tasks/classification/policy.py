@@ -41,6 +41,7 @@ class Classification(NetworkTask):
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "volume_labels")
     has_class_logits: ClassVar[bool] = True
     is_classifier: ClassVar[bool] = True
+    checks_inputs: ClassVar[bool] = True
     max_gradient_norm: ClassVar[float] = math.inf
     unsupported: ClassVar[Mapping[str, str]] = {
         "cloud=universal": UNSUPPORTED_SETTINGS["cloud=universal"]

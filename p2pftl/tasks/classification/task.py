@@ -11,8 +11,6 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.data.cohort import Cohort
-from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.metrics import (
     compute_classification_metrics,
@@ -31,7 +29,7 @@ OWN_PATIENTS = ("validation", "own_test")
 
 @dataclass(frozen=True)
 class ClassificationTask(NetworkLearner):
-    """A learner that also gives predictions, scores with the site's class prior, and embeddings.
+    """A learner that also gives predictions, and scores with the site's class prior.
 
     Attributes:
         own_test_rows: rows of the test cohort that are of the twin's own site
@@ -99,9 +97,3 @@ class ClassificationTask(NetworkLearner):
             "losses": [score["loss"] for score in scores],
             "frequent": int(log_priors.argmax()),
         }
-
-    def embed_images(
-        self, vector: Vector, cohort: Cohort, round: int, data: CurrentData
-    ) -> npt.NDArray[np.float64]:
-        """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""
-        return compute_embeddings(self.cache, vector, cohort, self.count_frozen(round, data))

@@ -110,6 +110,7 @@ class Segmentation(NetworkTask):
     }
     has_class_logits: ClassVar[bool] = True
     needs_logits: ClassVar[bool] = True
+    checks_inputs: ClassVar[bool] = True
     repeats_inputs: ClassVar[bool] = False
 
     def __post_init__(self) -> None:

@@ -28,7 +28,16 @@ from p2pftl.pacs.answers.answerer import RELOAD_S, Answerer
 from p2pftl.pacs.model_files import locate_model, require_card
 from p2pftl.pacs.store import ScannerStatus
 from tests.data.ct_volume import SECRET, make_volume
-from tests.pacs.answering import SEGMENTATION, TWIN, VOLUME, Desk, Trained, make_slow, write_images
+from tests.pacs.answering import (
+    SEGMENTATION,
+    TWIN,
+    VOLUME,
+    Desk,
+    Trained,
+    make_slow,
+    train_model,
+    write_images,
+)
 
 Models = Callable[[str], Trained]
 KINDS = ("classifier", "regression", "multilabel", "volume", "segmentation")
@@ -152,6 +161,21 @@ def test_unusual_input_is_flagged(
     assert read_values(report)["Unusual input"] == flag
     assert ("UNUSUAL" in report.SeriesDescription) == (flag == "yes")
     assert desk.store.query("SELECT is_unusual FROM answers")[0][0] == (flag == "yes")
+
+
+@pytest.mark.parametrize("kind", [*map(make_slow, KINDS[:-1]), KINDS[-1]])
+def test_with_enough_patients_every_kind_of_answer_flags_a_miscalibrated_scan(
+    desk: Desk, tmp_path: Path, kind: str
+) -> None:
+    desk.serve(train_model(kind, tmp_path, 20, **{"topology.twins": 1}))
+    hu = make_volume(99)[0]
+    desk.receive("1", write_images(tmp_path / "usual", hu))
+    desk.receive("2", write_images(tmp_path / "shifted", hu + 250))
+    usual, shifted = map(dcmread, answer_all(desk))
+    assert "Unusual input: no." in read_remarks(usual)
+    assert "Unusual input: yes." in read_remarks(shifted)
+    assert ["UNUSUAL" in one.SeriesDescription for one in (usual, shifted)] == [False, True]
+    assert desk.store.query("SELECT sum(is_unusual) FROM answers")[0][0] == 1
 
 
 @pytest.mark.parametrize(

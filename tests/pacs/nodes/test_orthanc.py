@@ -35,7 +35,7 @@ SEGMENTATION = {
     "name": "liver",
     "seed": 1,
     "rounds": 2,
-    "live": {"new_studies": 12},
+    "live": {"new_studies": 24},
     "topology": {"use": "complete", "twins": 1},
     "data": {
         "use": "volumes",
@@ -101,7 +101,7 @@ def test_masks_from_the_pacs_teach_a_segmentation_that_lies_on_its_series(
     tmp_path: Path, tap: Tap
 ) -> None:
     site = WatchedSite(tmp_path / "north", "ct-01", "SYNTH")
-    *drawn, new = series = [make_series(f"patient {k}", k) for k in range(13)]
+    *drawn, new = series = [make_series(f"patient {k}", k) for k in range(25)]
     masks = [
         draw_mask(("seg", "rtstruct")[k % 2], slices, tmp_path / "masks")
         for k, slices in enumerate(drawn)
@@ -111,14 +111,15 @@ def test_masks_from_the_pacs_teach_a_segmentation_that_lies_on_its_series(
         site.create(answers=pacs.address, labels=None)
         with site.run_node(federate([site], scenario=scenario)):
             send_until_stored([data for one in series for data in one], site.station, pacs.address)
-            site.wait("the studies", lambda: site.count_studies().waiting == 13)
+            site.wait("the studies", lambda: site.count_studies().waiting == 25)
             send_until_stored(masks, site.station, pacs.address)
-            site.wait("the answers", lambda: site.count_sent() == 13)
+            site.wait("the answers", lambda: site.count_sent() == 25)
         (answer,) = fetch_answers(pacs, new)
         images = pacs.read_series(new[0].StudyInstanceUID, new[0].SeriesInstanceUID)
 
-    assert (site.count_used(), site.count_studies().waiting) == (12, 1)
+    assert (site.count_used(), site.count_studies().waiting) == (24, 1)
     assert list_errors(answer, tmp_path) == []
+    assert "Unusual input: no." in answer.ImageComments
     segmentation, truth = highdicom.seg.Segmentation.from_dataset(answer), make_volume()[1] > 0
     assert segmentation.FrameOfReferenceUID == new[0].FrameOfReferenceUID
     by_reference = segmentation.get_pixels_by_source_instance(
