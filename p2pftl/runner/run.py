@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass, replace
@@ -106,19 +106,10 @@ def run_scenario(
         report_if_killed if report else nullcontext(),
         InterruptHandler(time_limit) as interrupts,
     ):
-        work = _ScenarioRun(
-            scenario,
-            folder,
-            executor,
-            address,
-            choose_display(quiet),
-            interrupts,
-            sinks,
-            resume=resume,
-            report=report,
-        )
+        work = _StageRunner(executor, address, interrupts, quiet, report)
         try:
-            code = work.run(quiet)
+            target = _Stage(scenario, folder, resume, sinks)
+            code = work.run(_iterate_stages(target, interrupts, quiet))
         except KeyboardInterrupt:
             if work.has_started:  # its source task is done
                 print_text(hint)
@@ -144,91 +135,85 @@ def run_scenario(
         return interrupts.exit_code or code
 
 
-@dataclass
-class _ScenarioRun:
-    """One run: its passes, and what they share.
+@dataclass(frozen=True)
+class _Stage:
+    """A scenario that a run carries out in a folder: its source task, or its target.
 
     Attributes:
-        scenario: see `run_scenario`, also for the next ones
-        executor: carries the participants, None until it is started
-        has_started: whether participants have started, so the folder holds results
-        federation: the federation if it is known already, after a source task
+        federation: of the scenario, if it is known already
+        source: the source task that this stage runs; None for the target
     """
 
     scenario: Scenario
     folder: RunFolder
+    resume: bool
+    sinks: Sequence[SinkPolicy] = ()
+    federation: Federation | None = None
+    source: SourceStage | None = None
+
+    def write_scenario(self) -> None:
+        self.folder.write_scenario(dump_scenario(self.scenario), self.scenario.files)
+
+
+def _iterate_stages(
+    target: _Stage, interrupts: InterruptHandler, quiet: bool
+) -> Generator[_Stage, None, None]:
+    """Yield the stages that are left to run; each must be done before the next is asked for."""
+    if (task := target.scenario.source) is None:
+        yield target
+        return
+    with interrupts.allow_interrupts():
+        source = SourceStage.from_target(build_federation(target.scenario))
+    first, path = source.scenario, Path(task.folder or target.folder.path / SOURCE_FOLDER)
+    if task.folder is None:
+        if not target.resume:
+            target.write_scenario()  # so that an interrupted source task can be resumed
+        if not quiet:
+            print_text(f"source task {first.name}, seed {first.seed}: run first")
+        resume = target.resume and (path / SCENARIO_FILE).exists()
+        if not (resume and is_complete(path, first)):
+            with closing(RunFolder(path, first.name, force=True, resume=resume)) as folder:
+                yield _Stage(first, folder, resume, federation=source.federation, source=source)
+            interrupts.reset()
+    yield replace(target, federation=source.load_target(path))
+
+
+@dataclass
+class _StageRunner:
+    """Runs stages one after the other. They share an executor, because Ray is slow to start.
+
+    Attributes:
+        executor: carries the participants, None until it is started
+        has_started: whether participants have started, so the folder holds results
+    """
+
     executor_name: str
     address: str | None
-    view: RunDisplay
     interrupts: InterruptHandler
-    sinks: Sequence[SinkPolicy] = ()
+    quiet: bool
+    report: bool
     executor: InterruptibleExecutor | None = None
     cores: int = 1
     has_started: bool = False
-    federation: Federation | None = None
-    line_prefix: str = ""
-    resume: bool = False
-    report: bool = True
 
-    def run(self, quiet: bool) -> int:
-        """Run the source task and the scenario, stop the executor, and return the exit code."""
+    def run(self, stages: Generator[_Stage, None, None]) -> int:
+        """Run stages until one fails, stop the executor, and return the exit code."""
         try:
-            return self.run_source_task(quiet) or self.run_all()
+            for stage in stages:
+                with stage.source.label_errors() if stage.source else nullcontext():
+                    code = self._run_stage(stage, choose_display(self.quiet))
+                if stage.source and (code or self.interrupts.exit_code):
+                    print_text(
+                        "nothing starts from it: the source task was degraded or interrupted"
+                    )
+                    break
+            return code
         finally:
+            stages.close()
             if self.executor is not None:
                 self.interrupts.run_cleanup(self.executor.stop)
 
-    def run_source_task(self, quiet: bool) -> int:
-        """Run a pending source task; return the exit code if the run ends with it, else 0.
-
-        Raises:
-            P2pftlError: it cannot be run
-            KeyboardInterrupt: it was interrupted before its plan was made
-        """
-        task = self.scenario.source
-        if task is None:
-            return 0
-        with self.interrupts.allow_interrupts():
-            stage = SourceStage.from_target(build_federation(self.scenario))
-        if task.folder is None:
-            if not self.resume:
-                self.folder.write_scenario(dump_scenario(self.scenario), self.scenario.files)
-            if not quiet:
-                print_text(
-                    f"source task {stage.scenario.name}, seed {stage.scenario.seed}: run first"
-                )
-            path = self.folder.path / SOURCE_FOLDER
-            resume = self.resume and (path / SCENARIO_FILE).exists()
-            if resume and is_complete(path, stage.scenario):
-                self.federation = stage.load_target(path)
-                return 0
-            place = RunFolder(path, stage.scenario.name, force=True, resume=resume)
-            first = replace(
-                self,
-                scenario=stage.scenario,
-                federation=stage.federation,
-                folder=place,
-                view=choose_display(quiet),
-                sinks=(),
-                line_prefix="source task: ",
-                resume=resume,
-            )
-            try:
-                code = first.run_all()
-            except P2pftlError as error:
-                raise stage.wrap_error(error) from None
-            finally:
-                place.close()
-                # also after an error: `run` must stop the executor, and results must not be deleted
-                self.has_started, self.executor = first.has_started, first.executor
-            if code := self.interrupts.exit_code or code:
-                print_text("nothing starts from it: the source task was degraded or interrupted")
-                return code
-            self.interrupts.reset()
-        self.federation = stage.load_target(Path(task.folder or self.folder.path / SOURCE_FOLDER))
-        return 0
-
-    def run_all(self) -> int:
+    def _run_stage(self, stage: _Stage, view: RunDisplay) -> int:
         """Run all passes, write the report, and return the exit code of a run without signals.
 
         Raises:
@@ -237,23 +222,24 @@ class _ScenarioRun:
         started = time.monotonic()
         with ExitStack() as display:
             with block_signals():
-                display.enter_context(self.view)
-            with self.interrupts.allow_interrupts(), watch_progress(self.view.show_progress):
-                self.view.show_status("reading the scenario's data")
-                federation = self.federation or build_federation(self.scenario)
+                display.enter_context(view)
+            with self.interrupts.allow_interrupts(), watch_progress(view.show_progress):
+                view.show_status("reading the scenario's data")
+                federation = stage.federation or build_federation(stage.scenario)
                 check_key_files(federation)  # before the data, which may take long
-            outcome, local_baseline = self._run_passes(self._make_plan(federation))
+            plan = self._make_plan(federation, view)
+            outcome, local_baseline = self._run_passes(stage, plan, view)
         return finish_run(
-            self.folder.path,
+            stage.folder.path,
             outcome,
             local_baseline,
             self.executor_name,
             outcome.earlier_seconds + time.monotonic() - started,
-            self.line_prefix,
+            "source task: " if stage.source else "",
             report=self.report,
         )
 
-    def _make_plan(self, federation: Federation) -> Plan:
+    def _make_plan(self, federation: Federation, view: RunDisplay) -> Plan:
         """Start the executor, prepare the data meanwhile, and return the plan.
 
         A process of the executor describes the network, so that this one need not import torch.
@@ -266,7 +252,7 @@ class _ScenarioRun:
         def show_progress(done: int, total: int) -> None:
             if stop.is_set():
                 raise InterruptedError
-            self.view.show_progress("studies", done, total)
+            view.show_progress("studies", done, total)
 
         def prepare_data() -> Federation:
             prepared = federation.prepare_data(show_progress)
@@ -280,14 +266,14 @@ class _ScenarioRun:
             try:
                 with self.interrupts.delay_interrupts():
                     executor, self.cores = _start_executor(
-                        self.executor_name, self.address, federation, self.view, self.executor
+                        self.executor_name, self.address, federation, view, self.executor
                     )
                     self.executor = InterruptibleExecutor(
                         executor, self.interrupts.allow_interrupts
                     )
                 with self.interrupts.allow_interrupts():
                     if not prepared.done():
-                        self.view.show_status("preparing data")
+                        view.show_status("preparing data")
                     return add_network(prepared.result(), self.executor.run_with_torch)
             finally:
                 stop.set()
@@ -295,33 +281,35 @@ class _ScenarioRun:
                 if not prepared.done():
                     processes.kill_processes(processes.find_processes_by_command(workers.__name__))
 
-    def _run_passes(self, plan: Plan) -> tuple[PassOutcome, PassOutcome | None]:
+    def _run_passes(
+        self, stage: _Stage, plan: Plan, view: RunDisplay
+    ) -> tuple[PassOutcome, PassOutcome | None]:
         """Run the plan, then the local-only baseline if the scenario asks for it.
 
         Returns:
             The results of both passes; the second is None if it did not run to its end.
         """
-        if self.resume:
-            check_same_data(self.folder.path, create_planned_event(plan))
-        self.folder.write_scenario(dump_scenario(self.scenario), self.scenario.files)
-        self.folder.remove_derived_files()
-        logs = DeviceLogWriter(self.folder.path / TWINS_FOLDER)
+        if stage.resume:
+            check_same_data(stage.folder.path, create_planned_event(plan))
+        stage.write_scenario()
+        stage.folder.remove_derived_files()
+        logs = DeviceLogWriter(stage.folder.path / TWINS_FOLDER)
         opened_sinks = [
-            OpenedSink(sink, self.folder.path / SINKS_FOLDER)
-            for sink in (*self.scenario.sinks, *self.sinks)
+            OpenedSink(sink, stage.folder.path / SINKS_FOLDER)
+            for sink in (*stage.scenario.sinks, *stage.sinks)
         ]
         metrics = _create_metric_sinks(self.executor_name)
-        sinks: list[EventSink] = [self.view, logs, *metrics, *opened_sinks]
+        sinks: list[EventSink] = [view, logs, *metrics, *opened_sinks]
         assert self.executor is not None
         first = RunPass(
             plan,
-            self.folder.path,
+            stage.folder.path,
             self.executor,
             self.cores,
             self.interrupts,
-            self.view.show_status,
-            self.folder.path.absolute() / PREVIEWS_FOLDER,
-            self.resume,
+            view.show_status,
+            stage.folder.path.absolute() / PREVIEWS_FOLDER,
+            stage.resume,
             on_cluster=self.executor_name == "ray" and self.address not in (None, "local"),
         )
         try:
@@ -333,16 +321,16 @@ class _ScenarioRun:
         except P2pftlError as error:
             outcome.notes.append(str(error))
         outcome.notes += filter(None, [describe_cache(plan.scenario, plan.layout)])
-        if not (self.scenario.local_baseline and outcome.ran_to_end):
+        if not (stage.scenario.local_baseline and outcome.ran_to_end):
             return outcome, None
-        self.view.show_status("running the local-only baseline")
+        view.show_status("running the local-only baseline")
         second = replace(
             first,
             plan=plan.without_exchange(),
-            folder=self.folder.path / LOCAL_BASELINE_FOLDER,
+            folder=stage.folder.path / LOCAL_BASELINE_FOLDER,
             previews=None,
         )
-        local_baseline = second.run([_BaselineProgress(self.view, self.scenario.rounds)])
+        local_baseline = second.run([_BaselineProgress(view, stage.scenario.rounds)])
         if local_baseline.ran_to_end:
             return outcome, local_baseline
         outcome.error = local_baseline.error

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -81,14 +82,14 @@ class SourceStage:
             "virtual_seconds": cost["virtual_seconds"],
         }
 
-    def wrap_error(self, error: P2pftlError) -> P2pftlError:
-        """Return an error of the source task's run with a text that says so."""
-        return type(error)(
-            error.code,
-            f"source task {self.scenario.name}: {error.problem}",
-            where=error.where,
-            fix=error.fix,
-        )
+    @contextmanager
+    def label_errors(self) -> Iterator[None]:
+        """Add to the errors of the source task's run that they are not those of the target."""
+        try:
+            yield
+        except P2pftlError as error:
+            problem = f"source task {self.scenario.name}: {error.problem}"
+            raise type(error)(error.code, problem, where=error.where, fix=error.fix) from None
 
     def load_target(self, folder: Path) -> Federation:
         """Return the target, set to start from the weights of the source task.
