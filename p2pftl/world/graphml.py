@@ -6,10 +6,9 @@ import difflib
 import math
 import warnings
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, fields
-from functools import cached_property
+from dataclasses import fields
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 from xml.etree.ElementTree import ParseError
 from xml.parsers import expat
 
@@ -56,8 +55,7 @@ def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
         ScenarioError: E124 or E125 for an invalid name
     """
     data = _read_limited(path)
-    scan = _GraphmlScan.from_bytes(data, path)
-    scan.check(path)
+    scan = _GraphmlScan(data, path)
     drawn = _parse_graphml(data, path)
     check_graph_size(drawn.number_of_nodes(), drawn.number_of_edges())
     names = _map_twin_names(drawn, scan, path)
@@ -70,7 +68,7 @@ def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
         check_connected(graph, where=path, fix="add links, or say disconnected: true")
     order = tuple(names[key] for key in scan.node_lines)
     directed = isinstance(graph, nx.DiGraph)
-    notes = (*scan.note_duplicate_edges(path), *unused, *note_single_twin(order))
+    notes = (*scan.notes, *unused, *note_single_twin(order))
     return Topology(
         "file",
         tuple(sorted(order)),
@@ -119,135 +117,84 @@ def _list_siblings(path: Path) -> list[str]:
         return []
 
 
-@dataclass
 class _GraphmlScan:
-    """Result of a first pass over the XML, which finds the line of each node and edge.
+    """Find the line of each node and edge, and refuse what networkx accepts without an error.
 
-    It refuses a DOCTYPE, so that the file cannot define entities.
+    Attributes:
+        notes: a warning for each edge that occurs again; the last one counts
     """
 
-    node_lines: dict[str, int] = field(default_factory=dict)
-    edges: list[tuple[str, str, int]] = field(default_factory=list)
-    duplicate_nodes: list[tuple[str, int]] = field(default_factory=list)
-    graph_count: int = 0
-    directed: bool = False
-    types: list[tuple[str, str, int]] = field(default_factory=list)
-
-    @classmethod
-    def from_bytes(cls, data: bytes, path: str) -> _GraphmlScan:
-        scan = cls()
-        parser = expat.ParserCreate(namespace_separator=" ")
-
-        def doctype(*_: object) -> None:
-            raise TopologyError(
-                codes.INVALID_GRAPHML,
-                "a DOCTYPE or entity is not allowed",
-                where=f"{path}:{parser.CurrentLineNumber}",
-                fix="remove it",
-            )
-
-        parser.StartDoctypeDeclHandler = doctype
-        parser.StartElementHandler = lambda tag, attributes: scan._element(
-            tag.rpartition(" ")[2], attributes, parser.CurrentLineNumber
+    def __init__(self, data: bytes, path: str) -> None:
+        self.node_lines: dict[str, int] = {}
+        self.notes: list[str] = []
+        self._edge_lines: dict[Pair, int] = {}
+        self._path, self._graphs, self._directed = path, 0, False
+        self._parser = expat.ParserCreate(namespace_separator=" ")
+        self._parser.StartElementHandler = self._read_element
+        # Entities could expand without bound, or name other files.
+        self._parser.StartDoctypeDeclHandler = lambda *_: self._refuse(
+            codes.INVALID_GRAPHML, "a DOCTYPE or entity is not allowed", "remove it"
         )
         try:
-            parser.Parse(data, True)
-        except (expat.ExpatError, ValueError, LookupError) as error:
-            where = f"{path}:{error.lineno}" if isinstance(error, expat.ExpatError) else path
-            raise TopologyError(
-                codes.INVALID_GRAPHML,
-                "is not well-formed XML",
-                where=where,
-                fix="save it as GraphML again",
-            ) from error
-        return scan
-
-    def _element(self, tag: str, attributes: Mapping[str, str], line: int) -> None:
-        if tag == "graph":
-            self.graph_count += 1
-            self.directed = attributes.get("edgedefault") == "directed"
-        elif tag == "node":
-            name = attributes.get("id", "")
-            if name in self.node_lines:
-                self.duplicate_nodes.append((name, line))
-            self.node_lines.setdefault(name, line)
-        elif tag == "edge":
-            source, target = attributes.get("source", ""), attributes.get("target", "")
-            self.edges.append((source, target, line))
-        elif tag == "key" and "attr.name" in attributes:
-            kind = attributes.get("attr.type", "string")
-            self.types.append((attributes["attr.name"], kind, line))
-
-    def check(self, path: str) -> None:
-        """Check what networkx accepts without an error.
-
-        Raises:
-            TopologyError: for several graphs, unknown types, edges to unknown nodes and self loops
-        """
-        if self.graph_count != 1:
-            raise TopologyError(
-                codes.INVALID_GRAPHML,
-                f"holds {self.graph_count} graphs, exactly one is needed",
-                where=path,
+            self._parser.Parse(data, True)
+        except (expat.ExpatError, ValueError, LookupError):
+            self._refuse(
+                codes.INVALID_GRAPHML, "is not well-formed XML", "save it as GraphML again"
             )
-        if not self.node_lines:
-            raise TopologyError(codes.INVALID_GRAPHML, "holds no node", where=path)
-        for name, line in self.duplicate_nodes:
-            raise TopologyError(
-                codes.INVALID_GRAPHML, f"node id {name[:64]!a} occurs twice", where=f"{path}:{line}"
-            )
-        for name, kind, line in self.types:
-            if kind not in _TYPES:
-                fix = "allowed: " + ", ".join(_TYPES)
-                raise TopologyError(
-                    codes.INVALID_GRAPH_ATTRIBUTE,
-                    f"attribute {name[:64]!a} has the unknown type {kind[:64]!a}",
-                    where=f"{path}:{line}",
-                    fix=fix,
-                )
-        for source, target, line in self.edges:
-            for end in (source, target):
-                if end not in self.node_lines:
-                    fix = suggest_name(end[:64], list(self.node_lines)[:50])
-                    raise TopologyError(
-                        codes.UNKNOWN_NODE,
-                        f"edge to unknown twin {end[:64]!a}",
-                        where=f"{path}:{line}",
-                        fix=fix,
-                    )
-            if source == target:
-                raise TopologyError(
-                    codes.SELF_LOOP,
-                    f"edge from {source[:64]!a} to itself",
-                    where=f"{path}:{line}",
-                    fix="remove it",
-                )
-
-    def note_duplicate_edges(self, path: str) -> tuple[str, ...]:
-        """Return a warning for each edge that occurs more than once; the last one counts."""
-        seen: dict[Pair, int] = {}
-        notes = []
-        for source, target, line in self.edges:
-            pair = self._pair(source, target)
-            if pair in seen:
-                notes.append(
-                    f"{codes.DUPLICATE_EDGE} {path}:{line}: edge {source} - {target} is drawn twice"
-                    " (line"
-                    f" {seen[pair]}), the last one counts"
-                )
-            seen[pair] = line
-        return tuple(notes)
-
-    @cached_property
-    def _edge_lines(self) -> dict[Pair, int]:
-        return {self._pair(source, target): line for source, target, line in self.edges}
+        self._check_graph()
 
     def find_edge_line(self, source: str, target: str) -> int:
         """Return the line of the last edge between the two."""
         return self._edge_lines[self._pair(source, target)]
 
+    def _read_element(self, tag: str, attributes: Mapping[str, str]) -> None:
+        match tag.rpartition(" ")[2]:
+            case "graph":
+                self._graphs += 1
+                self._directed = attributes.get("edgedefault") == "directed"
+            case "node" if self._graphs == 1:
+                if (name := attributes.get("id", "")) in self.node_lines:
+                    self._refuse(codes.INVALID_GRAPHML, f"node id {name[:64]!a} occurs twice")
+                self.node_lines[name] = self._parser.CurrentLineNumber
+            case "edge":
+                self._add_edge(attributes.get("source", ""), attributes.get("target", ""))
+            case "key" if "attr.name" in attributes:
+                name, kind = attributes["attr.name"], attributes.get("attr.type", "string")
+                if kind not in _TYPES:
+                    problem = f"attribute {name[:64]!a} has the unknown type {kind[:64]!a}"
+                    fix = "allowed: " + ", ".join(_TYPES)
+                    self._refuse(codes.INVALID_GRAPH_ATTRIBUTE, problem, fix)
+
+    def _add_edge(self, source: str, target: str) -> None:
+        pair, line = self._pair(source, target), self._parser.CurrentLineNumber
+        if source == target:
+            self._refuse(codes.SELF_LOOP, f"edge from {source[:64]!a} to itself", "remove it")
+        if pair in self._edge_lines:
+            self.notes.append(
+                f"{codes.DUPLICATE_EDGE} {self._path}:{line}: edge {source} - {target} is drawn"
+                f" twice (line {self._edge_lines[pair]}), the last one counts"
+            )
+        self._edge_lines[pair] = line
+
+    def _check_graph(self) -> None:
+        if self._graphs != 1:
+            problem = f"holds {self._graphs} graphs, exactly one is needed"
+            raise TopologyError(codes.INVALID_GRAPHML, problem, where=self._path)
+        if not self.node_lines:
+            raise TopologyError(codes.INVALID_GRAPHML, "holds no node", where=self._path)
+        for pair, line in self._edge_lines.items():  # only now: an edge may precede its nodes
+            for end in pair:
+                if end not in self.node_lines:
+                    fix = suggest_name(end[:64], list(self.node_lines)[:50])
+                    problem = f"edge to unknown twin {end[:64]!a}"
+                    self._refuse(codes.UNKNOWN_NODE, problem, fix, line)
+
     def _pair(self, source: str, target: str) -> Pair:
-        return (source, target) if self.directed else (min(source, target), max(source, target))
+        return (source, target) if self._directed else (min(source, target), max(source, target))
+
+    def _refuse(self, code: str, problem: str, fix: str = "", line: int = 0) -> NoReturn:
+        where = f"{self._path}:{line or self._parser.CurrentLineNumber}"
+        raise TopologyError(code, problem, where=where, fix=fix)
 
 
 def _parse_graphml(data: bytes, path: str) -> nx.Graph[Any]:
@@ -260,7 +207,6 @@ def _parse_graphml(data: bytes, path: str) -> nx.Graph[Any]:
         nx.NetworkXError,
         ParseError,
         ValueError,
-        KeyError,
         TypeError,
         AttributeError,
         RecursionError,
