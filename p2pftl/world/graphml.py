@@ -61,9 +61,8 @@ def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
     names = _map_twin_names(drawn, scan, path)
     links, unused = _read_link_overrides(drawn, names, scan, path)
     graph = nx.relabel_nodes(_strip_attributes(drawn), names)
-    regions = {
-        names[key]: str(data["region"]) for key, data in drawn.nodes(data=True) if "region" in data
-    }
+    nodes = drawn.nodes(data="region", default=drawn.graph["node_default"].get("region"))
+    regions = {names[key]: str(region) for key, region in nodes if region is not None}
     if not disconnected:
         check_connected(graph, where=path, fix="add links, or say disconnected: true")
     order = tuple(names[key] for key in scan.node_lines)
@@ -244,7 +243,8 @@ def _read_link_overrides(
     known = {item.name for item in fields(LinkOverride)} & _RANGES.keys()
     links: dict[Pair, LinkOverride] = {}
     others: set[str] = set()
-    for source, target, data in drawn.edges(data=True):
+    for source, target, own in drawn.edges(data=True):
+        data = drawn.graph["edge_default"] | own  # networkx does not apply a <default>
         others |= data.keys() - known
         line = scan.find_edge_line(source, target)
         values = {

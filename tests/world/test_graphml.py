@@ -64,6 +64,18 @@ def test_edge_values_override_the_common_link_and_the_rest_stays(draw: Path) -> 
     assert ("b", "c") not in topology.links
 
 
+def test_the_default_of_a_key_holds_where_no_value_is_given(draw: Path) -> None:
+    keys = (
+        '<key id="j" for="edge" attr.name="jitter" attr.type="double"><default>0.5</default></key>'
+        '<key id="r" for="node" attr.name="region" attr.type="string"><default>west</default></key>'
+    )
+    edges = CHAIN.replace('"b"/>', '"b"><data key="j">0.25</data></edge>', 1)
+    draw.write_text(drawn(NODES + edges).replace(HEAD, HEAD + keys))
+    topology = read_graphml(str(draw))
+    assert (topology.links["a", "b"].jitter, topology.links["c", "b"].jitter) == (0.25, 0.5)
+    assert topology.groups == dict.fromkeys("abc", "west")
+
+
 def test_a_directed_drawing_with_all_opposites_is_undirected_with_links_by_direction(
     draw: Path,
 ) -> None:
