@@ -108,6 +108,7 @@ class Cell:
             content = json.loads((self.folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
         except (OSError, ValueError):
             return None
+        # A degraded run is a result too: with the same seed it would end the same way.
         if isinstance(content, dict) and content.get("status") in ("done", "degraded"):
             return content
         return None
@@ -321,6 +322,7 @@ def choose_seeds(
             f"--seeds {requested} is neither a number from 1 to 1000 nor a list of seeds",
             fix="for example --seeds 5, or --seeds 1,4,9",
         )
+    # A seed that was drawn at random would keep the same command from continuing.
     seeds = list(scenario.seeds) or [1 if scenario.seed_chosen else scenario.seed]
     count = int(requested) if requested is not None else len(scenario.seeds) or DEFAULT_SEED_COUNT
     return (seeds + [max(seeds) + step for step in range(1, count + 1)])[:count]
@@ -377,6 +379,7 @@ def _build_source_cell(scenario: Scenario, out: Path) -> Cell | None:
     if scenario.source is None or scenario.source.folder is not None:
         return None
     task = pin_scenario(load_source_task(scenario))  # as its run will record it
+    # Without the seed, so that all seeds of one source task share a parent folder.
     content = f"{scenario.source.overlap} {dump_scenario(replace(task, seed=0))}"
     name = f"{task.name}-{hashlib.sha256(content.encode()).hexdigest()[:8]}"
     folder = out / SOURCE_FOLDER / name / f"seed-{scenario.seed}"

@@ -66,6 +66,7 @@ def split_into_shards(
     sites = (*twins, *left_out_sites)
     assigned = split.assign_patients(rest, sites, len(catalogue.classes), seed)
     _check_assignment(assigned, rest, sites)
+    # Patients pass through sets below, whose order differs between processes.
     rank = {key: i for i, key in enumerate(patients)}
     own_test = _share_test_patients(test_patients, assigned, strata)
     common_test = [key for twin in twins for key in own_test[twin]]
@@ -133,6 +134,7 @@ def _draw_test_patients(
     """
     groups: dict[str, dict[str, Sequence[Sample]]] = defaultdict(dict)
     for key, samples in patients.items():
+        # The source's validation patients keep their role.
         if samples[0].split != "val":
             groups[strata[key]][key] = samples
     drawn: list[str] = []
@@ -146,6 +148,7 @@ def _draw_test_patients(
                 where="data.split",
                 fix="add patients, or split them by data.block (optimistic scores)",
             )
+        # One patient of the stratum must be left to train on.
         count = min(max(round(fraction * len(group)), 1), len(group) - 1) if fraction > 0 else 0
         queues: dict[int, list[str]] = defaultdict(list)
         for key in interleave_classes(group, seed, "test", name):

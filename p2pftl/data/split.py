@@ -71,6 +71,7 @@ class Dirichlet(PatientSplit):
         Raises:
             DataError: E304 if no draw does
         """
+        # Sorted, so that the split does not depend on the order of the twins in the scenario.
         names = sorted(twins)
         _check_patient_count(patients, names, self.min_patients)
         by_class = _group_by_class(patients)
@@ -79,6 +80,7 @@ class Dirichlet(PatientSplit):
             shares = make_generator(seed, "split", "dirichlet", batch).dirichlet(
                 np.full(len(names), self.alpha), size=(1000, len(sizes))
             )
+            # Rounding the running sums, not the shares, keeps the size of each class exact.
             ends = np.rint(np.cumsum(shares, axis=2) * sizes[:, None]).astype(np.int64)
             counts = np.diff(ends, axis=2, prepend=0)
             fitting = np.flatnonzero(counts.sum(axis=1).min(axis=1) >= self.min_patients)
@@ -351,6 +353,7 @@ def _apportion_patients(count: int, weights: npt.NDArray[np.float64], min_share:
     """
     exact = count * weights / weights.sum()
     shares = np.floor(exact).astype(np.int64)
+    # Stable, so that equal remainders are served in the same order on every machine.
     for i in np.argsort(shares - exact, kind="stable")[: count - int(shares.sum())]:
         shares[i] += 1
     while shares.min() < min_share:

@@ -179,6 +179,7 @@ class StudyStore:
                 check_same_thread=False,
             )
             self._db.row_factory = sqlite3.Row
+            # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
             self._db.executescript(f"PRAGMA secure_delete = ON; {_SCHEMA}")
 
     def close(self) -> None:
@@ -242,6 +243,7 @@ class StudyStore:
             self.query("REPLACE INTO scanners VALUES (?, ?)", twin, json.dumps(asdict(status)))
 
     def _sign(self, purpose: str, text: str) -> bytes:
+        # DICOM pads values to an even length, and senders differ in whether they keep that.
         return hmac.digest(self._key, f"{purpose} {text.strip(' ' + chr(0))}".encode(), "sha256")
 
     @contextmanager

@@ -211,6 +211,7 @@ class CloudState:
 
 
 def _are_bitwise_equal(a: Vector, b: Vector) -> bool:
+    # As floats, -0.0 would equal 0.0, and a resumed run could get another digest.
     return bool(np.array_equal(a.view(np.uint32), b.view(np.uint32)))
 
 

@@ -89,6 +89,7 @@ def find_merge_round(number: int, answer: ReceivedUpdate | None, settings: Proto
     """
     if answer is None or not settings.pace.lockstep:
         return number
+    # The cloud's number comes from a message, so it may lie beyond the last round.
     return max(number, min(answer.header.last_merged, settings.rounds - 1))
 
 
@@ -233,6 +234,7 @@ def filter_uploads(
         refused |= find_reasons(models, ranges)
     if len(groups) > 1:
         usual = max(groups, key=lambda ranges: len(groups[ranges]))
+        # Elements that an upload lacks get the median, so that only what it holds can stand out.
         median = np.median(list(groups[usual].values()), axis=0)
         filling = scatter_ranges(np.zeros(layout.size, np.float32), usual, median)
         aligned = {

@@ -278,6 +278,7 @@ def _load_source_model(
             "no twin of the source task left a model",
             where=str(folder),
         )
+    # One file at a time: the models of all twins may not fit in memory.
     sums = {name: np.zeros(tensor.shape) for name, tensor in read_model_file(files[0])[1].items()}
     for file in files:
         _, tensors = read_model_file(file)

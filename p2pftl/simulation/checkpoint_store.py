@@ -168,6 +168,7 @@ class CheckpointHistory:
         content = {"files": checkpoint.files, "contents": checkpoint.contents}
         write_state_file(checkpoint.folder / CONTENTS_FILE, pack_state(content))
         with translate_disk_errors("a checkpoint"):
+            # Older checkpoints may go only once this one would survive a power failure.
             for folder in (checkpoint.folder, self.folder):
                 _sync_folder(folder)
         valid = [folder for folder in self._list_folders() if (folder / CONTENTS_FILE).exists()]
@@ -205,6 +206,7 @@ class CheckpointHistory:
             except CheckpointError as error:
                 if error.code == codes.INCOMPATIBLE_VERSION:
                     raise
+                # A folder without its contents file was never committed: that is no damage.
                 if error.code != codes.RUN_NOT_FOUND or (folder / CONTENTS_FILE).exists():
                     self.damaged.append(folder.name)
                 continue

@@ -107,6 +107,7 @@ class World:
         loss_draw, jitter_draw, duplication_draw, copy_delay_draw = 1.0, 0.0, 1.0, 0.0
         if link.loss or link.jitter or link.duplication:
             generator = make_generator(self.seed, "link", src, dst, round, seq)
+            # All four are drawn, so that adding jitter to a link does not change what it loses.
             loss_draw, jitter_draw, duplication_draw, copy_delay_draw = generator.random(4).tolist()
         latency = max(link.latency, MIN_LATENCY) * factor + jitter_draw * link.jitter
         delay = latency + size / link.bandwidth * factor
