@@ -171,7 +171,7 @@ def main() -> None:
             print(json.dumps(row), flush=True)
             rows.append(row)
     if options.out:
-        save(options.out, f"pacs {options.benchmark}", rows)
+        save(options.out, f"pacs_{options.benchmark}", rows)
 
 
 if __name__ == "__main__":

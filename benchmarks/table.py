@@ -42,7 +42,7 @@ def rounds_table(rows: Sequence[Row]) -> str:
             row["precision"],
             _spread(row, "round_s"),
             _spread(row, "x_floor"),
-            _spread(row, "x_best_floor"),
+            _spread(row, "x_best_floor") if row["x_best_floor"] != row["x_floor"] else "",
             _one(row, "first_sign_s", 1),
             _one(row, "first_round_s", 1),
             _one(row, "memory_gb", 1),
@@ -200,7 +200,8 @@ def others_table(name: str) -> Callable[[Sequence[Row]], str]:
             for key in dict.fromkeys(key for row in own for key in row)
             if key not in ("bench", "digest")
         ]
-        return _table(keys, [[_any(row, key) for key in keys] for row in own])
+        head = [key.replace("_", " ") for key in keys]
+        return _table(head, [[_any(row, key) for key in keys] for row in own])
 
     return table
 
@@ -223,6 +224,7 @@ TABLES: dict[str, Callable[[Sequence[Row]], str]] = {
     "scale": scale_table,
     "head": head_table,
     "peers": peers_table,
+    **{name: others_table(name) for name in ("pacs_answer", "pacs_memory")},
     **{
         name: others_table(name)
         for name in ("archive", "conductor", "features", "precision", "pretrained", "segmentation")
@@ -263,6 +265,8 @@ def fill(page: str, results: Sequence[Mapping[str, Any]]) -> str:
 def _table(head: Sequence[str], lines: Sequence[Sequence[Any]]) -> str:
     if not lines:
         return ""
+    filled = [column for column in zip(head, *lines, strict=True) if any(map(str, column[1:]))]
+    head, *lines = zip(*filled, strict=True)
     rule = ["---"] * len(head)
     return "\n".join("| " + " | ".join(map(str, line)) + " |" for line in (head, rule, *lines))
 
