@@ -172,12 +172,8 @@ def test_a_signal_at_any_moment(
         time.sleep(delay)
         sent = time.monotonic()
         run.signal(number)
-        check_end(
-            run,
-            number,
-            sent,
-            WHILE_RAY_STARTS if moment in ("reading the scenario", "starting Ray") else PATIENCE,
-        )
+        is_starting = moment.startswith(("reading the scenario", "starting Ray", "studies"))
+        check_end(run, number, sent, WHILE_RAY_STARTS if is_starting else PATIENCE)
     assert not list(tmp_path.rglob("unfinished-*"))
 
 

@@ -124,7 +124,7 @@ def predict(ran: Ran, images: Path) -> list[float]:
     result = CliRunner().invoke(app, ["predict", str(model), str(images), "--out", str(table)])
     assert result.exit_code == 0, result.output
     cells = re.split(r"[,\n]", table.read_text())
-    return [float(cell) for cell in cells if re.fullmatch(r"-?\d[\d.e-]*", cell)]
+    return [float(cell) for cell in cells if re.fullmatch(r"-?\d+(\.\d+)?(e-?\d+)?", cell)]
 
 
 def write_new_image(folder: Path, data: dict[str, Any]) -> Path:

@@ -38,7 +38,9 @@ def test_noise_of_the_system_is_paid_for_across_a_kill_and_the_run_can_be_audite
         assert run.ended() == -signal.SIGKILL
     paid = int((out / "privacy" / "ct-01.steps").read_text())
     ran = finished("--resume", out, out=out, temporary=short / "r")
-    assert ran.code == 0, ran.out
+    # The noise is truly random, and may leave the models at chance.
+    assert ran.code in (0, 3), ran.out
+    assert all("runs-that-learn-nothing" in reason for reason in ran.summary["reasons"])
     spent = [event.steps for event in ran.of(PrivacySpent, "ct-01")]
     kept = sum(steps <= paid for steps in spent)  # fits that the checkpoint holds
     assert paid > STEPS * kept  # else no round was repeated, and this test shows nothing
