@@ -16,6 +16,7 @@ from p2pftl import codes
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Catalogue, DataSource, Shard
 from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts
+from p2pftl.data.manifest import NOT_IN_TABLE
 from p2pftl.data.site import list_site_samples
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
@@ -109,9 +110,12 @@ def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: 
     with translate_disk_errors("the list of the studies"):
         write_atomically(table, text.getvalue(), mode=0o600)
     try:
-        return list_site_samples(source, seed)
+        catalogue = list_site_samples(source, seed)
     finally:
         table.unlink(missing_ok=True)  # a withdrawal would miss it
+    # The table is our own: what it leaves out waits or is in quarantine, and is counted as such.
+    notes = tuple(note for note in catalogue.notes if NOT_IN_TABLE.text not in note)
+    return replace(catalogue, notes=notes)
 
 
 def find_odd_series(

@@ -35,7 +35,7 @@ def list_used(
         bench.work()
     found = list_received(scenario, site, TWIN)
     used = {Path(sample.file).parent.name for sample in found.catalogue.samples}
-    notes = tuple(note for note in found.notes if note not in found.catalogue.notes)
+    notes = tuple(note for note in found.notes if "left out" in note)
     return [k for k, key in enumerate(keys) if key in used], notes
 
 
