@@ -190,15 +190,15 @@ def peers_table(rows: Sequence[Row]) -> str:
     return _table(head, lines)
 
 
-def others_table(name: str) -> Callable[[Sequence[Row]], str]:
-    """A benchmark whose rows are shown as they are."""
+def others_table(name: str, *hidden: str) -> Callable[[Sequence[Row]], str]:
+    """A benchmark whose rows are shown as they are, but for the `hidden` keys."""
 
     def table(rows: Sequence[Row]) -> str:
         own = [row for row in rows if row.get("bench") == name]
         keys = [
             key
             for key in dict.fromkeys(key for row in own for key in row)
-            if key not in ("bench", "digest")
+            if key not in ("bench", "digest", *hidden)
         ]
         head = [key.replace("_", " ") for key in keys]
         return _table(head, [[_any(row, key) for key in keys] for row in own])
@@ -224,7 +224,8 @@ TABLES: dict[str, Callable[[Sequence[Row]], str]] = {
     "scale": scale_table,
     "head": head_table,
     "peers": peers_table,
-    **{name: others_table(name) for name in ("pacs_answer", "pacs_memory")},
+    "pacs_answer": others_table("pacs_answer"),
+    "pacs_memory": others_table("pacs_memory", "seconds"),
     **{
         name: others_table(name)
         for name in ("archive", "conductor", "features", "precision", "pretrained", "segmentation")
