@@ -36,6 +36,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(20_000)
         gc.enable()
 
 
@@ -43,12 +44,23 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """With several processes a file stays with one, and all that start Ray with the same, first
     because they take longest.
     """
+    _mark_later_cases(items)
     skips_slow = config.option.markexpr == "not slow and not live"
     selected = (item for item in items if not (skips_slow and item.get_closest_marker("slow")))
     on_ray = {item.path for item in selected if item.get_closest_marker("ray")}
     items.sort(key=lambda item: item.path not in on_ray)
     for item in items:
         item.add_marker(pytest.mark.xdist_group("ray" if item.path in on_ray else str(item.path)))
+
+
+def _mark_later_cases(items: list[pytest.Item]) -> None:
+    """Mark as slow all but the first quick case of each test with `slow_after_first`."""
+    seen = set()
+    for item in items:
+        if item.get_closest_marker("slow_after_first") and not item.get_closest_marker("slow"):
+            if (test := item.nodeid.partition("[")[0]) in seen:
+                item.add_marker(pytest.mark.slow)
+            seen.add(test)
 
 
 @pytest.fixture(scope="session")

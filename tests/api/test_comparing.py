@@ -47,6 +47,7 @@ def test_a_comparison_has_a_table_and_a_report() -> None:
     assert not list(result.path.rglob("report.html"))
 
 
+@pytest.mark.slow
 def test_a_run_that_continues_without_a_report_does_not_keep_the_old_one() -> None:
     report = train(model=Net, out="run").path / "report.html"
     assert report.exists()

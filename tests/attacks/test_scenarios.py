@@ -160,6 +160,7 @@ def test_validate_and_plan_say_what_a_scenario_does_not_protect() -> None:
     assert "holds 100% of class" in say("plan", *SMALL, "data.split=one_class")
 
 
+@pytest.mark.slow
 def test_a_run_names_its_attackers_and_scores_the_honest_twins(tmp_path: Path) -> None:
     ran = run(tmp_path / "run", *SMALL, "aggregator=weighted_mean", BACKDOOR, "local_baseline=true")
     summary = ran.summary

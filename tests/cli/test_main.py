@@ -306,6 +306,7 @@ def test_help_comes_at_once() -> None:
     assert after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime < 0.6
 
 
+@pytest.mark.slow
 def test_a_reader_that_leaves_early_sees_no_traceback() -> None:
     """`p2pftl schema | head -1`: the rest does not fit into the pipe."""
     with subprocess.Popen(
@@ -321,6 +322,7 @@ def test_a_reader_that_leaves_early_sees_no_traceback() -> None:
 
 @pytest.mark.parametrize("arguments", ["--version", "validate nowhere.yaml", "--help", "nonsense"])
 @pytest.mark.parametrize("streams", [">&-", "2>&-", ">&- 2>&-", ">/dev/full"])
+@pytest.mark.slow_after_first
 def test_closed_or_full_streams_give_no_traceback(arguments: str, streams: str) -> None:
     line = f"{COMMAND[0]} {COMMAND[1]} {arguments} {streams}"
     found = subprocess.run(

@@ -66,6 +66,7 @@ def bad(tmp_path: Path) -> list[Cell]:
     ]
 
 
+@pytest.mark.slow
 def test_a_run_that_fails_says_why_and_does_not_stop_the_others(
     bad: list[Cell], tmp_path: Path
 ) -> None:

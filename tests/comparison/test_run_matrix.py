@@ -195,6 +195,7 @@ def load_back(cell: Cell, folder: Path) -> object:
     ("status", "again"),
     [("done", False), ("degraded", False), ("interrupted", True), ("failed", True)],
 )
+@pytest.mark.slow_after_first
 def test_only_a_run_that_came_to_its_end_is_not_run_again(
     tiny: Path, tmp_path: Path, status: str, again: bool
 ) -> None:

@@ -115,6 +115,7 @@ def test_keys_that_change_together_need_lists_of_their_length(axis: str, file: P
         expand_grid(file, (), [axis])
 
 
+@pytest.mark.slow
 def test_a_bad_source_is_refused_before_anything_runs(tmp_path: Path) -> None:
     path = pair(
         tmp_path,

@@ -46,6 +46,7 @@ def finish(cell: Cell, accuracy: float, loss: float) -> None:
     (cell.folder / "summary.json").write_text(json.dumps(document), encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_every_variant_has_as_many_trials_and_they_differ(file: Path) -> None:
     trials = plan_trials(file)
     assert {name: len(own) for name, own in trials.items()} == {"gossip": 3, "fedavg": 3, "more": 3}

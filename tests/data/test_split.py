@@ -205,6 +205,7 @@ def test_a_smaller_alpha_makes_a_stronger_label_skew() -> None:
     assert measured[-1] > 0.75
 
 
+@pytest.mark.slow
 def test_dirichlet_shares_have_the_mean_and_variance_of_their_law() -> None:
     whole = grouped(catalogue(5, 600))
     shares = []

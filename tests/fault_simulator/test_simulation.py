@@ -102,6 +102,7 @@ BREAKAGES = {
 
 
 @pytest.mark.parametrize("breakage", BREAKAGES)
+@pytest.mark.slow_after_first
 def test_a_broken_part_is_found(breakage: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, name, broken, pattern = BREAKAGES[breakage]
     monkeypatch.setattr(owner, name, broken)

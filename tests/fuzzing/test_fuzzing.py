@@ -23,6 +23,7 @@ from tests.fuzzing.fuzz import Mode
         pytest.param("damaged", 750_000, {"E401", "E406"}, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow_after_first
 def test_bad_messages_harm_nobody(mode: Mode, messages: int, codes: set[str]) -> None:
     outcomes, failed = fuzz_messages(mode, messages)
     assert not failed

@@ -75,6 +75,7 @@ def test_a_run_from_python_is_that_of_the_command_and_its_curves_end_in_the_summ
     assert "ct-02" in run._repr_html_()
 
 
+@pytest.mark.slow
 def test_ctrl_c_saves_the_run_and_it_continues_to_the_same_end(
     pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

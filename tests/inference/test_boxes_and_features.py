@@ -120,6 +120,7 @@ def test_the_saved_detector_finds_the_boxes_of_the_twins(settings: dict, size: i
         assert (expected[:, None] - rows).abs().amax(2).amin(1).max() < 1e-3
 
 
+@pytest.mark.slow
 def test_each_twin_of_an_encoder_takes_its_own_kind_of_files_and_names_its_own_classes(
     pictures: Path, tmp_path: Path
 ) -> None:

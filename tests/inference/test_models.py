@@ -58,6 +58,7 @@ def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
     ],
     ids=str,
 )
+@pytest.mark.slow_after_first
 def test_predictions_from_files_have_the_loss_that_the_run_scored(
     pictures: Path, tmp_path: Path, settings: dict[str, Any]
 ) -> None:
@@ -171,6 +172,7 @@ def test_masks_lie_on_the_voxels_of_their_volume_in_both_formats(tmp_path: Path)
     "backbone",
     ["squeezenet1_1", "mobilenet_v3_small", pytest.param("resnet18", marks=pytest.mark.slow)],
 )
+@pytest.mark.slow_after_first
 def test_a_network_of_torchvisions_name_answers_the_same_there(
     pictures: Path, tmp_path: Path, backbone: str
 ) -> None:

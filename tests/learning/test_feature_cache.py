@@ -78,6 +78,7 @@ def equal(one: Tensor, other: Tensor) -> bool:
 
 
 @pytest.mark.parametrize("name", BACKBONES)
+@pytest.mark.slow_after_first
 def test_a_feature_depends_on_its_image_alone_not_on_place_or_company(
     models: dict[str, FlatModule], name: str
 ) -> None:

@@ -52,6 +52,7 @@ def make_spec(kind: str, folder: Path) -> ModelSpec:
 
 
 @pytest.mark.parametrize("kind", ["test_resnet", "test_vit", "built-in", "own"])
+@pytest.mark.slow_after_first
 def test_it_trains_only_its_updates_and_they_merge_into_the_weights(
     tmp_path: Path, kind: str
 ) -> None:

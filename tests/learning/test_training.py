@@ -188,6 +188,7 @@ def test_memory_survives_a_change_of_what_is_trained(model: FlatModule, start: V
 @pytest.mark.parametrize(
     ("n", "batch", "steps"), [(1, 16, 1), (9, 8, 1), (17, 8, 2), (3, 1, 3), (10, 8, 2)]
 )
+@pytest.mark.slow_after_first
 def test_every_image_is_seen_once_and_a_lone_one_does_no_harm(
     backbone: str, n: int, batch: int, steps: int
 ) -> None:

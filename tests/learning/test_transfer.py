@@ -189,6 +189,7 @@ def test_the_pull_is_half_mu_times_the_squared_distance() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(list_policies("transfer")))
+@pytest.mark.slow_after_first
 def test_every_registered_policy_plans_every_backbone(name: str) -> None:
     policy = find_policy("transfer", name)()
     for backbone in ("compact", "mobilenet_v3_small"):

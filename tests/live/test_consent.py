@@ -302,6 +302,7 @@ def test_a_new_member_needs_each_operators_confirmation(desk: Path) -> None:
     assert read_error(p2pftl(desk, *join, "--site=south/site")).startswith(codes.NOT_A_MEMBER)
 
 
+@pytest.mark.slow
 def test_a_federation_that_ends_before_its_first_round_says_so(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 from p2pftl.live.network.courier import Courier
 from p2pftl.live.network.spool import Spool
 from p2pftl.live.network.station import Station
@@ -58,6 +60,7 @@ async def run_courier(
         courier.stop()
 
 
+@pytest.mark.slow
 def test_uploads_and_downloads_resume_after_resets(tmp_path: Path) -> None:
     sites = Sites.create(tmp_path, "abc", via={"b": "a", "c": "a"})
     message, up, down = make_id("c", "b"), BreakingProxy(), BreakingProxy()
@@ -82,6 +85,7 @@ def test_uploads_and_downloads_resume_after_resets(tmp_path: Path) -> None:
     assert max(up.carried, down.carried) < 1.6 * len(CONTENT)  # starting anew would take 1.86
 
 
+@pytest.mark.slow
 def test_the_second_relay_carries_a_message_when_the_first_is_down(tmp_path: Path) -> None:
     sites = Sites.create(tmp_path, "abcd", via={"c": "a,b", "d": "a,b"})
     message, sender, receiver = make_id("d", "c"), sites.make_station("c"), sites.make_station("d")

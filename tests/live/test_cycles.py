@@ -43,6 +43,7 @@ def test_a_twin_works_to_the_end_of_a_cycle_that_anyone_has_begun(
     ],
     ids=lambda changes: next(iter(changes)),
 )
+@pytest.mark.slow_after_first
 def test_what_needs_a_last_round_is_refused(tmp_path: Path, changes: dict[str, Any]) -> None:
     init_sites(tmp_path)
     result = federate(tmp_path, live={"new_studies": 5}, **changes)

@@ -330,6 +330,7 @@ _Raw.__name__ = SiteStatus.__name__
 
 
 @pytest.mark.parametrize("requests", [300, pytest.param(20_000, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_no_mutated_request_causes_a_server_error_or_a_stray_file(
     sites: Sites, requests: int
 ) -> None:

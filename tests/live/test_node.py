@@ -74,6 +74,7 @@ def simulate(run: Toy, folder: Path) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow_after_first
 def test_nodes_with_wrong_clocks_give_the_models_of_the_simulator(
     kind: str, tmp_path: Path
 ) -> None:
@@ -103,6 +104,7 @@ def test_sites_that_only_dial_out_learn_through_a_relay(tmp_path: Path) -> None:
     ],
     ids=["longer than the deadline", "unequal with secure aggregation"],
 )
+@pytest.mark.slow_after_first
 def test_training_times_change_nothing(options: dict[str, Any], tmp_path: Path) -> None:
     run = make_toy(**options)
     live = LiveToy(run, Sites.create(tmp_path, run.names), CLOCKS)
@@ -164,6 +166,7 @@ def test_nobody_waits_for_a_member_that_was_removed(tmp_path: Path) -> None:
     assert live.errors == {"ct-03": codes.NOT_A_MEMBER}
 
 
+@pytest.mark.slow
 def test_a_twin_sends_nothing_while_its_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

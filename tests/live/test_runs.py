@@ -66,6 +66,7 @@ def make_scenario(folder: Path, **changes: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("kind", keep_fast(KINDS, "plain", "cloud", "secure"))
+@pytest.mark.slow_after_first
 def test_a_rehearsal_gives_the_models_of_the_simulator(kind: str, tmp_path: Path) -> None:
     rehearse_and_simulate(tmp_path, make_scenario(tmp_path, **KINDS[kind]), "--executor=local")
 

@@ -182,6 +182,7 @@ def test_old_models_are_deleted_but_not_a_pinned_one(
     assert roll_back_model(desk.store, TWIN) == models[0].hash
 
 
+@pytest.mark.slow
 def test_the_operator_chooses_with_commands(trained: Models, tmp_path: Path) -> None:
     twins = {TWIN: {"scanner": {"station": "CT"}}}
     settings = {"name": "a", "via": ["b"], "twins": twins, "pacs": {"callers": ["PACS"]}}

@@ -288,6 +288,7 @@ def test_a_second_run_is_measured_on_the_features_of_the_first(tmp_path: Path) -
 # ---------------------------------------------------------------------- the tools
 
 
+@pytest.mark.slow
 def test_watch_sees_output_file_memory_and_processor_time_of_a_grandchild(tmp_path: Path) -> None:
     flag = tmp_path / "flag"
     grown = (

@@ -13,6 +13,7 @@ from benchmarks.guard import ASPECTS, find_differences, read_run, shrink_scenari
 from benchmarks.workload import Workload, scenario, write_noise
 
 
+@pytest.mark.slow
 def test_equal_runs_do_not_differ_and_another_learning_rate_does(tmp_path: Path) -> None:
     work = Workload("M1", 2, 1)
     write_noise(tmp_path / "noise.npz", work)

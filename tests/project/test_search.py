@@ -30,6 +30,7 @@ def test_the_search_has_15_lines() -> None:
 
 # Optuna leaves its database to the garbage collector
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
+@pytest.mark.slow
 def test_a_search_continues_and_chooses_by_validation_scores(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

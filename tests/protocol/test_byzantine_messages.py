@@ -231,6 +231,7 @@ def test_the_largest_age_and_mass_do_not_make_attackers_of_those_who_merge_them(
     ],
 )
 @pytest.mark.parametrize("witnesses", [1, 2])
+@pytest.mark.slow_after_first
 def test_honest_twins_that_fell_behind_still_catch_up(
     incident: Any, speeds: dict[str, float], behind: set[str], witnesses: int, tmp_path: Path
 ) -> None:

@@ -89,6 +89,7 @@ def Uneven(name: str, seed: int, rate: float) -> Pull:  # noqa: N802 (a task)
 @every
 @calm
 @given(first=uploads(), then=uploads(), data=st.data())
+@pytest.mark.slow_after_first
 def test_every_uploader_gets_the_tensors_it_sent_whatever_the_order_and_nothing_given_is_changed(
     policy: Coordinator, first: dict[str, Upload], then: dict[str, Upload], data: st.DataObject
 ) -> None:

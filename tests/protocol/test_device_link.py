@@ -206,6 +206,7 @@ def test_who_withholds_keeps_its_own_trained_model(tmp_path: Path) -> None:
 
 
 @PACES
+@pytest.mark.slow_after_first
 def test_nothing_of_a_withheld_round_reaches_the_cloud(pace: Any, tmp_path: Path) -> None:
     run = felt(cloud=CloudSettings(every=1, wait=1.0, deadline=0.5), pace=pace)
     outcome = play(run, tmp_path)
@@ -232,6 +233,7 @@ def test_nothing_of_a_withheld_round_reaches_the_cloud(pace: Any, tmp_path: Path
     },
     pace={"synchronous": Synchronous(5.0), "asynchronous": Asynchronous()},
 )
+@pytest.mark.slow_after_first
 def test_under_every_mixing_and_pace_the_history_is_possible_and_repeats(
     mixing: Any, pace: Any, tmp_path: Path
 ) -> None:
@@ -248,6 +250,7 @@ def test_under_every_mixing_and_pace_the_history_is_possible_and_repeats(
     assert play(run, tmp_path, shuffle=5).digest == outcome.digest
 
 
+@pytest.mark.slow
 def test_with_quarantine_switched_off_quality_still_shows_and_the_mixing_alone_decides(
     tmp_path: Path,
 ) -> None:
@@ -560,6 +563,7 @@ def plain(events: Iterable[Any]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("at", [0.0, 1.3, 2.1, 4.9, 6.4, 8.0])
+@pytest.mark.slow_after_first
 def test_a_device_link_resumed_from_its_memory_goes_on_with_the_same_events(at: float) -> None:
     troubles = {
         "ct-02": (*BROKEN["ct-02"], ScheduledFault("kvp_change", 33, params={"kvp": 100.0}))
@@ -615,6 +619,7 @@ def test_another_life_is_not_resumed() -> None:
 
 
 @PACES
+@pytest.mark.slow_after_first
 def test_a_crash_in_the_middle_changes_nothing_of_the_devices_life(
     pace: Any, tmp_path: Path
 ) -> None:

@@ -66,6 +66,7 @@ def measure_error(run: Toy, folder: Path, names: tuple[str, ...] = ()) -> float:
 
 
 @pytest.mark.parametrize("exchange", EXCHANGES)
+@pytest.mark.slow_after_first
 def test_the_correction_removes_most_of_the_error_of_local_steps(
     exchange: str, tmp_path: Path
 ) -> None:

@@ -95,6 +95,7 @@ def tap(run: Toy, wire: Wire, receiver: str) -> list[tuple[MessageHeader, Words]
     ],
     ids=lambda options: "+".join(options),
 )
+@pytest.mark.slow_after_first
 def test_the_result_is_that_without_secure_aggregation(
     options: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -341,6 +342,7 @@ def test_most_sums_survive_absences_and_lost_messages(tmp_path: Path) -> None:
     assert len(outcome.of(events.SecureSumCompleted)) > len(outcome.of(events.SecureSumAborted)) > 0
 
 
+@pytest.mark.slow
 def test_a_run_with_restarts_ends_like_one_without(tmp_path: Path) -> None:
     run = secure_toy_storm(2, rounds=3)
     restarted = play_with_restarts(run, tmp_path, 60, shuffle=1)

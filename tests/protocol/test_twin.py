@@ -126,6 +126,7 @@ def test_synchronous_averaging_is_x_becomes_w_x(
 
 
 @every_graph
+@pytest.mark.slow_after_first
 def test_disagreement_shrinks_in_every_round_at_least_by_the_gap_squared(
     graph: Any, tmp_path: Path
 ) -> None:
@@ -184,6 +185,7 @@ def test_a_codec_that_rounds_moves_the_mean_by_no_more_than_its_error(tmp_path: 
 
 
 @cross(codec=registered("codec"), pace=paces(4.0))
+@pytest.mark.slow_after_first
 def test_a_storm_under_every_codec_gives_a_possible_history_and_models_near_each_other(
     codec: str, pace: Any, tmp_path: Path
 ) -> None:
@@ -269,6 +271,7 @@ hostile = settings(deadline=None, max_examples=12, suppress_health_check=[Health
 
 @hostile
 @given(worlds())
+@pytest.mark.slow
 def test_lockstep_mixing_keeps_the_mean_under_loss_jitter_duplicates_deadlines_outages_and_cuts(
     run: Toy,
 ) -> None:
@@ -300,6 +303,7 @@ def test_two_messages_that_arrive_exactly_at_the_deadline_are_both_in_time(tmp_p
     assert np.abs(end(run, tmp_path) - start(run).mean(axis=0)).max() < FLOAT
 
 
+@pytest.mark.slow
 def test_a_twin_left_behind_gives_up_only_on_peers_that_gave_up_on_it(tmp_path: Path) -> None:
     """Lost messages let peers run ahead.
 
@@ -313,6 +317,7 @@ def test_a_twin_left_behind_gives_up_only_on_peers_that_gave_up_on_it(tmp_path: 
 
 @hostile
 @given(worlds(), st.sampled_from([0.3, 1.0, 5.0]))
+@pytest.mark.slow
 def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
     run: Toy, wait: float
 ) -> None:
@@ -328,6 +333,7 @@ def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
     aggregator=registered("aggregator"),
     partners={"all": AllNeighbours(), "random": RandomNeighbours(2), "epidemic": Epidemic(2)},
 )
+@pytest.mark.slow_after_first
 def test_no_merge_leaves_the_hull_of_the_first_models_however_often_one_peer_sends(
     pace: str, aggregator: str, partners: Any, tmp_path: Path
 ) -> None:
@@ -439,6 +445,7 @@ DIRECTED = {
 
 
 @cross(case=DIRECTED, pace=paces(5.0), loss={"lossless": 0.0, "lossy": 0.3})
+@pytest.mark.slow_after_first
 def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs(
     case: Any, pace: Any, loss: float, tmp_path: Path
 ) -> None:
@@ -468,6 +475,7 @@ def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs
         if case != "epidemic partners on a star"
     ],
 )
+@pytest.mark.slow_after_first
 def test_push_sum_reaches_the_first_mean_where_plain_averaging_need_not(
     case: str, tmp_path: Path
 ) -> None:
@@ -574,6 +582,7 @@ def test_nothing_crosses_a_cut_and_after_healing_the_twins_agree_again(
 
 
 @cross(aggregator=registered("aggregator"), pace=paces(2.0))
+@pytest.mark.slow_after_first
 def test_a_twin_that_sends_nan_is_refused_by_each_neighbour_and_the_run_goes_on(
     aggregator: str, pace: Any, tmp_path: Path
 ) -> None:

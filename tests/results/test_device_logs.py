@@ -102,6 +102,7 @@ def test_force_takes_an_earlier_runs_twins_away_and_never_those_of_real_scanners
         RunFolder(tmp_path, "x", force=True)
 
 
+@pytest.mark.slow
 def test_a_run_folder_its_twins_and_one_log_are_all_places_to_ask(tmp_path: Path) -> None:
     logs = DeviceLogWriter(tmp_path / "twins")
     for event in simulate_events("ct-01", [], 10 * DAY_S):

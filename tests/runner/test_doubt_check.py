@@ -170,6 +170,7 @@ def run_attack(out: Path, **settings: Any) -> p2pftl.Run:
     ],
     ids=["gossip", "krum", "cloud"],
 )
+@pytest.mark.slow_after_first
 def test_the_default_names_the_attackers_and_the_others_learn(
     tmp_path: Path, exchange: dict[str, Any]
 ) -> None:
@@ -208,6 +209,7 @@ def test_a_run_that_stays_at_chance_says_so(tmp_path: Path, rounds: int, code: i
     assert "no better than chance" in ran.page
 
 
+@pytest.mark.slow
 def test_the_update_filter_changes_nothing_for_honest_twins_with_one_class_each(
     tmp_path: Path,
 ) -> None:
@@ -228,6 +230,7 @@ def test_small_attacks_pass_the_update_filter_and_put_the_result_in_doubt(tmp_pa
     assert (summary["refusals"], summary["status"]) == ([], "degraded")
 
 
+@pytest.mark.slow
 def test_more_false_rounds_than_witnesses_put_the_result_in_doubt(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

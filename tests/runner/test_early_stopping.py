@@ -121,6 +121,7 @@ def play_with_stop(
 @pytest.mark.parametrize(
     "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
 )
+@pytest.mark.slow
 def test_it_ends_like_a_shorter_run_wherever_it_runs(
     pace: Synchronous | Asynchronous, steps: int | None, shuffle: int | None, tmp_path: Path
 ) -> None:

@@ -242,6 +242,7 @@ def test_a_folder_that_nobody_may_write_into(good: Path, tmp_path: Path) -> None
     assert run_until_refused(good, locked / "out").startswith("E510")
 
 
+@pytest.mark.slow
 def test_force_writes_over_an_earlier_run_and_over_nothing_else(good: Path, tmp_path: Path) -> None:
     mine = tmp_path / "mine"
     write_file(mine / "models" / "precious.bin", b"1")
@@ -311,6 +312,7 @@ def test_an_address_that_was_left_in_the_environment_is_named(
     assert "unset RAY_ADDRESS" in result.stderr
 
 
+@pytest.mark.slow
 def test_something_else_at_the_address_is_no_cluster(good: Path) -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))

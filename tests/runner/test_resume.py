@@ -108,6 +108,7 @@ DRAWN = np.random.default_rng(18).uniform(size=30)
         ),
     ],
 )
+@pytest.mark.slow
 def test_a_run_stopped_at_any_moment_continues_to_the_same_result(
     first: str,
     then: str,
@@ -163,6 +164,7 @@ def test_a_finished_run_gets_more_rounds_as_if_it_had_them_from_the_start(
     assert "is done" in here("--resume", copy, out=copy).out
 
 
+@pytest.mark.slow
 def test_ctrl_c_when_all_twins_are_done_costs_nothing(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,12 +241,14 @@ def test_a_run_that_was_resumed_after_its_first_twin_was_done_gets_more_rounds(
     assert "continuing after" in here("--resume", out, "--set", "rounds=4", out=out).out
 
 
+@pytest.mark.slow
 def test_a_run_without_checkpoints_begins_again_and_says_so(short_run: Ran, tmp_path: Path) -> None:
     copy = copy_run(short_run, tmp_path / "copy")
     shutil.rmtree(copy / STATE_FOLDER)
     assert "begins again" in here("--resume", copy, "--set", "rounds=4", out=copy).out
 
 
+@pytest.mark.slow
 def test_resume_starts_a_run_where_there_is_none(short_run: Ran, tmp_path: Path) -> None:
     """So one job script serves all jobs of a run."""
     file = short_run.folder.parent / "storm.yaml"
@@ -299,6 +303,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path: Path
     assert newest.damaged == ["checkpoint-000002"]
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_version_is_not_overwritten(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -343,6 +348,7 @@ def test_a_full_disk_ends_a_run_with_what_was_saved_and_it_continues(
     assert (resumed.digest, resumed.models) == (whole.digest, whole.models)
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_full_for_the_last_event_costs_nothing(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -333,6 +333,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize(
     "family", keep_fast(FAMILIES, "push-sum", "asynchronous", "gradual", "fedrep", "fedprox")
 )
+@pytest.mark.slow_after_first
 def test_every_family_of_policies_runs_to_its_end(
     family: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:
@@ -417,6 +418,7 @@ def sources(folder: Path) -> dict[str, dict[str, Any]]:
 
 
 @pytest.mark.parametrize("kind", ["dicom", "images", "npz"])
+@pytest.mark.slow_after_first
 def test_every_data_source_runs_end_to_end_and_shows_no_picture_unasked(
     kind: str, tmp_path: Path
 ) -> None:

@@ -86,6 +86,7 @@ def check_folder(run: Watched) -> None:
 @pytest.mark.parametrize(
     "executor", ["local", pytest.param("ray", marks=[pytest.mark.ray, pytest.mark.slow])]
 )
+@pytest.mark.slow
 def test_sigterm_in_the_rounds_of_a_run(
     executor: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:

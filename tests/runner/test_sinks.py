@@ -52,6 +52,7 @@ class Collector:
         self.heard.append("closed")
 
 
+@pytest.mark.slow
 def test_a_sink_given_in_python_hears_all_that_is_recorded(tmp_path: Path) -> None:
     collector = Collector()
     scenario = load_scenario(EXAMPLE, ["rounds=2", "sinks=[]", "local_baseline=true"])
@@ -78,6 +79,7 @@ def test_a_sink_that_raises_is_closed_and_named_and_the_run_goes_on(tmp_path: Pa
     assert written == {"3.txt": "3", "1000000.txt": str(len(ran.events()))}
 
 
+@pytest.mark.slow
 def test_tensorboard_reads_what_the_example_wrote(tmp_path: Path) -> None:
     reader = pytest.importorskip(
         "tensorboard.backend.event_processing.event_accumulator",

@@ -107,6 +107,7 @@ TRAINERS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize(
     "trainer", [pytest.param(name, marks=[pytest.mark.slow] * (name != "sgd")) for name in TRAINERS]
 )
+@pytest.mark.slow
 def test_local_training_adds_the_shift(trainer: str, tmp_path: Path, synthetic_cache: Path) -> None:
     keys = {"method": "gossip_exact"} | TRAINERS[trainer]
     keys["training"] = keys.get("training", {}) | {"lr": 1e-9, "batch": 2}

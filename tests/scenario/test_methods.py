@@ -175,6 +175,7 @@ def test_a_method_that_changes_shared_conditions_is_marked(tmp_path: Path) -> No
         ({"transfer": "fedprox"}, "transfer"),
     ],
 )
+@pytest.mark.slow_after_first
 def test_what_only_gossip_keeps_is_marked_at_fedavg(
     tmp_path: Path, keys: dict[str, Any], caveat: str
 ) -> None:
@@ -222,6 +223,7 @@ def test_the_python_api_replaces_the_method(tmp_path: Path, synthetic_cache: Pat
 
 
 @pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*.yaml")), ids=lambda file: file.stem)
+@pytest.mark.slow_after_first
 def test_the_four_usual_methods_fit_every_shipped_scenario(file: Path) -> None:
     if "shared/data/weights" in file.read_text() and not (file.parents[2] / "shared").is_dir():
         pytest.skip("its weights are not in the repository")

@@ -120,6 +120,7 @@ PREDICTED: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("case", PREDICTED)
+@pytest.mark.slow_after_first
 def test_a_calm_run_costs_what_the_plan_predicts(
     case: str, tmp_path: Path, base: dict[str, Any]
 ) -> None:
@@ -591,6 +592,7 @@ def test_a_scanner_that_changes_brings_other_pictures_from_then_on(
     assert losses(calm, "ct-02") == losses(odd, "ct-02"), "nobody else is touched"
 
 
+@pytest.mark.slow
 def test_without_arrivals_what_becomes_of_a_scanner_touches_no_picture(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
@@ -609,6 +611,7 @@ def test_without_arrivals_what_becomes_of_a_scanner_touches_no_picture(
     assert plain.parameters == struck.parameters
 
 
+@pytest.mark.slow
 def test_who_joins_late_does_nothing_before_and_who_leaves_nothing_after(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
@@ -641,6 +644,7 @@ def test_who_joins_late_does_nothing_before_and_who_leaves_nothing_after(
     )
 
 
+@pytest.mark.slow
 def test_nothing_crosses_a_partition_and_the_parts_meet_again(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
@@ -669,6 +673,7 @@ def test_nothing_crosses_a_partition_and_the_parts_meet_again(
     assert all(side[sender] == side[event.twin] for event in merged for sender in event.weights)
 
 
+@pytest.mark.slow
 def test_who_is_told_what_only_torch_can_tell_needs_no_torch_for_the_facts(tmp_path: Path) -> None:
     file = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"
     answers: list[Any] = []

@@ -114,6 +114,7 @@ def test_the_resolved_scenario_says_which_code_it_was_and_runs_it_elsewhere(
     assert "@sha256" in caught.value.fix
 
 
+@pytest.mark.slow
 def test_a_process_without_the_files_unpickles_what_a_twin_is_built_from(
     beside: Path, write: Write
 ) -> None:

@@ -116,6 +116,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_a_writer_killed_at_any_moment_never_leaves_half_a_state(tmp_path: Path) -> None:
     for k in (0, 2, 5):
         with subprocess.Popen(
@@ -253,6 +254,7 @@ def test_a_restored_twin_goes_on_to_the_same_bits(rounds: int) -> None:
 
 @pytest.mark.parametrize("aggregator", list_aggregator_cases())
 @pytest.mark.parametrize("codec", keep_fast(sorted(list_policies("codec")), "half"))
+@pytest.mark.slow_after_first
 def test_a_crash_in_which_nothing_was_lost_changes_no_bit(
     aggregator: str, codec: str, tmp_path: Path
 ) -> None:

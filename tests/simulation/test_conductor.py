@@ -414,6 +414,7 @@ def test_a_loss_is_told_even_if_an_incident_was_due_between_the_others_end_and_i
 
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast([None, 0], 0))
+@pytest.mark.slow_after_first
 def test_who_is_far_ahead_waits_when_too_many_events_are_held_back(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:

@@ -51,6 +51,7 @@ RUNS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("policies", RUNS.values(), ids=RUNS)
 @pytest.mark.parametrize("seeds", keep_fast([range(1), range(1, 10)], range(1)), ids=str)
+@pytest.mark.slow_after_first
 def test_shuffled_answers_and_deliveries_change_neither_events_nor_models(
     policies: dict[str, Any], seeds: range, tmp_path: Path
 ) -> None:

@@ -59,6 +59,7 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
 
 @pytest.mark.parametrize("steps", keep_fast([3, 17, 50], 17))
 @pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.slow_after_first
 def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_path: Path) -> None:
     run = storm(**POLICIES[policy])
     undisturbed = play(run, tmp_path / "undisturbed")
@@ -79,6 +80,7 @@ def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_
     ],
     ids=["repaired", "upgraded", "asynchronous"],
 )
+@pytest.mark.slow
 def test_devices_and_arriving_studies_continue_too(run: Toy, tmp_path: Path) -> None:
     undisturbed = play(run, tmp_path / "undisturbed")
     restarted = play_with_restarts(run, tmp_path, 41)

@@ -75,6 +75,7 @@ def anatomy(side):
 @dciodvfy
 @pytest.mark.parametrize("side", [128, 256, 512])
 @pytest.mark.parametrize("maker", VENDOR_PROFILES)
+@pytest.mark.slow_after_first
 def test_acquired_slices_are_valid_images_whatever_ails_the_scanner(tmp_path, maker, side):
     ailing = HardwareCondition(output=0.6, gain=0.01, offset=30, cupping=12, ring=8)
     for number, kernel_group in enumerate(("soft", "standard", "lung", "bone"), 1):
@@ -118,6 +119,7 @@ def test_the_phantoms_of_simulated_scanners_are_valid_images_of_four_vendors(tmp
 
 
 @dciodvfy
+@pytest.mark.slow
 def test_the_patients_of_a_run_are_valid_images_of_four_vendors(tmp_path):
     source, scanners = (
         SyntheticCT(patients=4, slices=1, cache=str(tmp_path)),

@@ -128,6 +128,7 @@ def require(tracker: str) -> None:
     "tracker",
     ["tensorboard", *(pytest.param(name, marks=pytest.mark.slow) for name in ("mlflow", "wandb"))],
 )
+@pytest.mark.slow
 def test_a_tracker_has_every_value_once_after_run_resume_and_export(
     desk: Path, tracker: str
 ) -> None:

@@ -108,6 +108,7 @@ def test_a_device_day_is_as_long_as_the_run_says(demo: Path, tmp_path: Path) -> 
     assert days[1] == pytest.approx([day / 2 for day in days[0]], abs=0.06)
 
 
+@pytest.mark.slow
 def test_supplied_phantoms_are_measured_as_simulated_ones(demo: Path) -> None:
     found = check_phantom_files([demo / "phantoms"])
     assert len(found.checks) == 2
@@ -141,6 +142,7 @@ def test_a_phantom_that_comes_twice_counts_once_and_other_files_are_listed_on_re
     ]
 
 
+@pytest.mark.slow
 def test_a_phantom_that_fails_is_exit_code_1(demo: Path, tmp_path: Path) -> None:
     for file in sorted((demo / "phantoms" / "ct-01").iterdir()):
         data = dcmread(file)
@@ -235,6 +237,7 @@ def test_an_incident_that_is_none_is_refused(text: str, code: str) -> None:
     assert refused.value.code == code
 
 
+@pytest.mark.slow
 def test_a_service_is_recorded_for_a_watched_scanner_only(demo: Path, tmp_path: Path) -> None:
     twins = tmp_path / "twins"
     assert (
@@ -265,6 +268,7 @@ def test_a_service_is_recorded_for_a_watched_scanner_only(demo: Path, tmp_path: 
         assert reason in err
 
 
+@pytest.mark.slow
 def test_a_sites_rule_makes_phantoms_of_what_it_names(demo: Path, tmp_path: Path) -> None:
     for file in (demo / "phantoms" / "ct-01").iterdir():
         data = dcmread(file)

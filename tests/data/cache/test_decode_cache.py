@@ -208,6 +208,7 @@ def test_a_full_disk_is_one_error_even_if_bad_files_are_skipped(
     assert read_all(source) == read_all(replace(source, cache_folder=None))
 
 
+@pytest.mark.slow
 def test_processes_give_what_one_process_gives_and_report_progress(
     tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch, opened: set[str]
 ) -> None:

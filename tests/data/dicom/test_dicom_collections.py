@@ -116,6 +116,7 @@ def relabel_as_ct(raw: bytes) -> tuple[str, bytes] | None:
     return None
 
 
+@pytest.mark.slow
 def test_every_file_is_read_as_pydicom_reads_it_or_refused_with_a_reason() -> None:
     with silence_pydicom():
         outcomes = Counter(compare_with_pydicom(raw) for _, raw in read_collected_files())
@@ -126,6 +127,7 @@ def test_every_file_is_read_as_pydicom_reads_it_or_refused_with_a_reason() -> No
 
 
 @pytest.mark.parametrize("size_cap", [2**16, pytest.param(2**30, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_every_syntax_that_pydicom_decodes_gives_the_same_hu(size_cap: int) -> None:
     pytest.importorskip("libjpeg", reason="needs the extra `compressed`")
     syntaxes = Counter[str]()

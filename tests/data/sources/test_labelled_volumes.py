@@ -171,6 +171,7 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         pytest.param({"task": "regression", "rounds": 8}, "r2", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow_after_first
 def test_twins_learn_from_whole_volumes(
     changes: dict[str, Any], metric: str, scenario: dict[str, Any], tmp_path: Path
 ) -> None:

@@ -140,6 +140,7 @@ def check_account(drawing: Drawing, root: Path) -> None:
 
 @pytest.mark.parametrize("examples", [2, pytest.param(60, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.slow_after_first
 def test_no_voxel_is_unaccounted_for(format: str, examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.generate])
     @given(drawings(format))

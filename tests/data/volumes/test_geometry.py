@@ -54,6 +54,7 @@ def check_ball(files: VolumeFiles) -> None:
 
 
 @pytest.mark.parametrize("name", SERIES)
+@pytest.mark.slow_after_first
 def test_a_ball_in_a_series_stays_round_and_in_its_place(tmp_path: Path, name: str) -> None:
     files = find_volume(scan_series(tmp_path, **SERIES[name]))
     check_ball(files)

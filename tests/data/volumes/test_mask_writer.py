@@ -90,6 +90,7 @@ def test_the_mask_of_a_nifti_file_lies_on_it(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", SERIES)
+@pytest.mark.slow_after_first
 def test_the_masks_of_a_series_lie_on_it(tmp_path: Path, name: str) -> None:
     folder = scan_series(tmp_path / "series", **SERIES[name])
     written, notes = write_ball(find_volume(folder), tmp_path)

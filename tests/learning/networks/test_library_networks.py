@@ -44,6 +44,7 @@ def name(use: str, **arguments: object) -> CustomModelSpec:
 
 
 @pytest.mark.parametrize("network", MONAI)
+@pytest.mark.slow_after_first
 def test_networks_of_monai_segment_volumes(network: str) -> None:
     pytest.importorskip("monai")
     if network == "UNETR":
@@ -65,6 +66,7 @@ def test_patches_that_are_too_small_are_refused_with_the_reason() -> None:
         build_task_network(spec, torch.rand(2, 1, 32, 32, 32), torch.zeros(2, 3, 32, 32, 32))
 
 
+@pytest.mark.slow
 def test_networks_of_timm_classify_images() -> None:
     pytest.importorskip("timm")
     spec = name("timm:create_model", model_name="test_vit", img_size=64, in_chans=1)

@@ -117,6 +117,7 @@ def test_a_step_on_the_flat_vector_moves_the_network_and_gradients_land_in_the_f
         for precision in ("fp32", "bf16")
     ],
 )
+@pytest.mark.slow_after_first
 def test_it_does_not_matter_where_the_network_is_cut(spec: ModelSpec, precision: Precision) -> None:
     model = build_model(spec, 3, 5, Compute(precision, "cpu"))
     images = torch.rand(2, 1, 64, 64, generator=torch.Generator().manual_seed(0))
@@ -129,6 +130,7 @@ def test_it_does_not_matter_where_the_network_is_cut(spec: ModelSpec, precision:
 
 
 @pytest.mark.parametrize("spec", PLAIN, ids=called)
+@pytest.mark.slow_after_first
 def test_the_network_computes_what_the_same_network_computes_without_us(spec: ModelSpec) -> None:
     model = build_model(spec, 3, 5)
     start = model.to_vector()
@@ -143,6 +145,7 @@ def test_the_network_computes_what_the_same_network_computes_without_us(spec: Mo
 
 
 @pytest.mark.parametrize("backbone", ["squeezenet1_1", "mobilenet_v3_small", "resnet18"])
+@pytest.mark.slow_after_first
 def test_a_network_of_torchvision_computes_what_torchvision_does(backbone: Backbone) -> None:
     model, plain = build_model(ModelSpec(backbone), 3, 5), get_model(backbone, num_classes=3)
     plain.load_state_dict(model.module.state_dict())
@@ -174,6 +177,7 @@ def test_statistics_are_those_of_batch_norm_modules(model: FlatModule) -> None:
 
 
 @pytest.mark.parametrize("backbone", BACKBONES)
+@pytest.mark.slow_after_first
 def test_everybody_starts_alike_whatever_torch_has_drawn_before(backbone: Backbone) -> None:
     spec = ModelSpec(backbone)
     first = build_model(spec, 2, 1).to_vector()

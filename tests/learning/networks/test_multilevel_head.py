@@ -34,6 +34,7 @@ def summarize_features(features: Tensor) -> np.ndarray:
 
 
 @pytest.mark.parametrize("backbone", BACKBONES)
+@pytest.mark.slow_after_first
 def test_the_head_sees_the_mean_of_what_every_layer_group_gives_out(backbone: str) -> None:
     plain, wide = (
         build_model(spec(backbone), 3, 1),
@@ -52,6 +53,7 @@ def test_the_head_sees_the_mean_of_what_every_layer_group_gives_out(backbone: st
 
 
 @pytest.mark.parametrize("backbone", BACKBONES)
+@pytest.mark.slow_after_first
 def test_the_body_is_the_same_one_and_starts_from_the_same_files(
     backbone: str, tmp_path: Path
 ) -> None:

@@ -97,6 +97,7 @@ def test_in_bfloat16_a_step_changes_the_next_one_and_the_same_steps_give_the_sam
     assert np.mean(losses[-4:]) < np.mean(losses[:4]) - 0.05
 
 
+@pytest.mark.slow
 def test_bfloat16_follows_the_same_path_as_32_bits() -> None:
     (_, fast), (_, exact) = train_compact_model(FAST), train_compact_model(Compute("fp32", "cpu"))
     assert np.abs(np.subtract(fast, exact)).max() < 0.1

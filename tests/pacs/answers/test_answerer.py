@@ -211,6 +211,7 @@ def test_a_quarantine_is_marked(
     ],
     ids=range(6),
 )
+@pytest.mark.slow_after_first
 def test_names_survive(
     desk: Desk, trained: Models, tmp_path: Path, kind: str, charset: Any, name: str | bytes
 ) -> None:

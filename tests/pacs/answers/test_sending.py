@@ -180,6 +180,7 @@ def test_answers_wait_for_a_pacs_that_is_down(
         (ABORT, "queued", 2),
     ],
 )
+@pytest.mark.slow_after_first
 def test_one_answer_does_not_hold_up_the_others(
     desk: Desk, pacs: Pacs, status: int, state: str, lines: int
 ) -> None:

@@ -36,6 +36,7 @@ def compute_rank(rows: list[Row]) -> int:
 
 @pytest.mark.parametrize("sums_only", [False, True])
 @pytest.mark.parametrize("order", ["aaaaa", "aabab", "abcde"])
+@pytest.mark.slow_after_first
 def test_it_finds_what_rational_arithmetic_finds(order: str, sums_only: bool) -> None:
     names, draw = list("012345"), np.random.default_rng(len(set(order)))
     graphs = {

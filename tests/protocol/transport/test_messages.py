@@ -352,6 +352,7 @@ def test_heads_with_bytes_changed_anywhere_are_accepted_or_refused_nothing_else(
         max_size=20,
     ).map(msgpack.packb)
 )
+@pytest.mark.slow
 def test_any_header_bytes_are_refused(body: bytes) -> None:
     assert code(wrapped(body, SIZE)) in {"E404", "E412"}
 

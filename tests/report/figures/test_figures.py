@@ -170,6 +170,7 @@ def test_figures_go_with_their_run_but_the_users_files_stay(tmp_path, how):
     assert {file.name for file in (run / "figures").iterdir()} == {"mine.csv", "f1.csv"}
 
 
+@pytest.mark.slow
 def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
     planned, *rest = watched(twins=3, rounds=4, exchange=True)
     planned = replace(planned, facts={**planned.facts, "recovery": {"limit": 0.6, "day_s": 2.0}})
@@ -203,6 +204,7 @@ def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
 @pytest.mark.parametrize(
     "name", ["accuracy_by_time", "accuracy_by_twin", "topology", "timeline", "traffic"]
 )
+@pytest.mark.slow_after_first
 def test_no_text_is_cut_off_or_covered(figures, name):
     assert_readable(figures[name])
 
@@ -222,6 +224,7 @@ def test_every_figure_is_readable_with_few_and_many_twins(tmp_path, twins, round
             assert_readable(figure)
 
 
+@pytest.mark.slow
 def test_pictures_are_a_column_wide_with_text_as_text(figures, tmp_path):
     figure = figures["accuracy"]
     with matplotlib.rc_context({"text.usetex": True, "savefig.bbox": "tight"}):  # a user's own

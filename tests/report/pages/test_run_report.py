@@ -219,6 +219,7 @@ def test_a_thousand_twins_fit_two_megabytes(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_previews_are_shown_once_per_scanner_and_within_bounds(tmp_path):
     run = recorded(tmp_path, staged(twins=60, rounds=1))
     (run / "previews").mkdir()

@@ -54,6 +54,7 @@ EVERY: list[Any] = [
 
 
 @pytest.mark.parametrize("policy", EVERY, ids=lambda policy: str(policy)[:40])
+@pytest.mark.slow_after_first
 def test_every_topology_has_its_picture_and_its_text(policy: Any) -> None:
     topology = policy.build(1)
     places = compute_positions(topology)

@@ -132,6 +132,7 @@ def test_copies_of_an_image_do_not_narrow_an_interval_and_no_error_does_not_clos
 @pytest.mark.parametrize(
     ("patients", "slices", "distance"), [(20, 8, 2.0), (20, 3, 3.0), (60, 1, 2.5)]
 )
+@pytest.mark.slow_after_first
 def test_intervals_over_patients_cover_the_true_value(patients, slices, distance):
     from scipy.stats import norm
 

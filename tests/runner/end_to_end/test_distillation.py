@@ -81,6 +81,7 @@ def make_distilling_run(
 
 @pytest.mark.parametrize("knowledge", [Mutual(), Mutual(keep="own"), Distil()], ids=repr)
 @pytest.mark.parametrize("transfer", keep_fast([Full(), Head()], Head()), ids=repr)
+@pytest.mark.slow_after_first
 def test_a_run_is_the_same_whatever_the_order_and_every_twin_learns_from_the_others(
     knowledge: DistillationPolicy, transfer: Transfer, tmp_path: Path
 ) -> None:
@@ -128,6 +129,7 @@ def test_the_training_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path
     assert all(outcome.vectors[name].tobytes() == second[name].tobytes() for name in NAMES)
 
 
+@pytest.mark.slow
 def test_without_weight_it_is_learning_without_tutors_bit_for_bit(tmp_path: Path) -> None:
     for aggregator in (KeepOwn(), WeightedMean()):
         with_tutors, without = (
@@ -139,6 +141,7 @@ def test_without_weight_it_is_learning_without_tutors_bit_for_bit(tmp_path: Path
         )
 
 
+@pytest.mark.slow
 def test_learning_from_tutors_takes_its_time(tmp_path: Path) -> None:
     times = [
         play(make_distilling_run(knowledge), tmp_path).of(events.TrainingFinished)[-1].t
@@ -158,6 +161,7 @@ def test_def_kt_pairs_teach_one_half_and_influence_is_told_as_none(tmp_path: Pat
     assert not any(event.missing for event in outcome.of(events.Merged))
 
 
+@pytest.mark.slow
 def test_a_crashed_twin_comes_back_without_what_it_had_heard(tmp_path: Path) -> None:
     run = make_distilling_run(Mutual(), rounds=5, incidents=[Crash("ct-02", 2.5, 0.5)])
     one, other = play(run, tmp_path / "a", shuffle=1), play(run, tmp_path / "b", shuffle=2)

@@ -36,6 +36,7 @@ def run_skewed(folder: Path, **changes: Any) -> Ran:
     return ran
 
 
+@pytest.mark.slow
 def test_twins_without_exchange_keep_the_closed_form_head(tmp_path: Path) -> None:
     local_baseline = run_skewed(
         tmp_path / "local_baseline", knowledge=HEAD, local_baseline=True
@@ -49,6 +50,7 @@ def test_twins_without_exchange_keep_the_closed_form_head(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("knowledge", [HEAD, "scaffold", {"use": "fed3r", "rounds": 2}])
+@pytest.mark.slow_after_first
 def test_the_model_of_the_cloud_is_scored_as_the_twins_score_it(
     knowledge: Any, tmp_path: Path
 ) -> None:
@@ -56,6 +58,7 @@ def test_the_model_of_the_cloud_is_scored_as_the_twins_score_it(
     assert summary["cloud"]["test"]["loss"] == pytest.approx(summary["mean"]["loss"], rel=1e-4)
 
 
+@pytest.mark.slow
 def test_intervals_of_own_patients_are_drawn_from_answers_with_the_own_prior(
     tmp_path: Path,
 ) -> None:
@@ -68,6 +71,7 @@ def test_intervals_of_own_patients_are_drawn_from_answers_with_the_own_prior(
     assert predictions.compute_own_metrics(everyone_once)["accuracy"] == pytest.approx([reported])
 
 
+@pytest.mark.slow
 def test_own_patients_score_the_same_among_all_as_apart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,6 +61,7 @@ EXTENSIONS: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("what", EXTENSIONS)
+@pytest.mark.slow
 def test_a_run_with_entries_behind_the_model_is_the_same_whatever_the_order(
     what: str, tmp_path: Path
 ) -> None:

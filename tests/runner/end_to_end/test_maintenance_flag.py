@@ -105,6 +105,7 @@ def test_the_flag_takes_nothing_from_the_scanner_and_its_peers_hear_nothing_of_i
     ],
     ids=["one at a time", "by little", "learning", "undefined", "never better"],
 )
+@pytest.mark.slow_after_first
 def test_scatter_and_learning_raise_no_flag(values: Sequence[float | None]) -> None:
     mirror = Ward()("ct-02")
     followed(mirror, values)
@@ -186,6 +187,7 @@ def test_after_a_passing_phantom_the_model_is_measured_against_what_it_is_now() 
 
 @pytest.mark.parametrize("after", [0.2, 0.0], ids=["later", "at once"])
 @pytest.mark.parametrize("upto", range(1, 9))
+@pytest.mark.slow_after_first
 def test_a_mirror_resumed_with_a_flag_goes_on_with_the_same_events(upto: int, after: float) -> None:
     troubles = {"ct-02": (ScheduledFault("hu_step", 30.6, params={"hu": 8.0}),)}
     made, values = (
@@ -222,6 +224,7 @@ class Falls(Pull):
         }
 
 
+@pytest.mark.slow
 def test_in_a_run_only_the_fallen_twin_is_flagged_and_every_order_tells_the_same(
     tmp_path: Path,
 ) -> None:

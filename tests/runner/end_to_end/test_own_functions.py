@@ -61,6 +61,7 @@ def run(folder: Path, name: str, base: dict[str, Any], **training: str) -> dict[
     return found
 
 
+@pytest.mark.slow
 def test_a_classifier_uses_each_of_them(tmp_path: Path) -> None:
     plain = run(tmp_path, "plain", CLASSES)
     own = run(tmp_path, "own", CLASSES, loss="mine:half", augment="mine:dark")

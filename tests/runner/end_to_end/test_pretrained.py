@@ -144,6 +144,7 @@ def test_a_tensor_keeps_its_ct_numbers(folder: Path) -> None:
     torch.testing.assert_close(found.float(), model.model()(images).sigmoid(), atol=1e-5, rtol=0)
 
 
+@pytest.mark.slow
 def test_other_seeds_and_methods_use_the_features_on_disk(folder: Path) -> None:
     first = run(folder, "first")
     files = {*folder.glob("cache/features/*/*")}
@@ -170,6 +171,7 @@ class Net(nn.Module):
 """
 
 
+@pytest.mark.slow
 def test_changed_code_does_not_meet_old_features(folder: Path) -> None:
     (folder / "own.py").write_text(NETWORK)
     first = run(folder, "first", model="own:Net")

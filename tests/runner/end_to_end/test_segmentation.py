@@ -103,6 +103,7 @@ def test_it_can_start_from_the_model_of_another_run(run: Run) -> None:
     ],
     ids=["int8", "push-sum", "crash", "volumes"],
 )
+@pytest.mark.slow
 def test_it_goes_with_the_policies_of_the_exchange(run: Run, changes: dict[str, Any]) -> None:
     summary = read_summary(run("run", **changes))
     assert summary["status"] == "done"

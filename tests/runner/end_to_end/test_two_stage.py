@@ -161,6 +161,7 @@ def test_every_twin_starts_from_the_mean_body_of_the_source_and_a_new_head(
     assert len(models) == 3
 
 
+@pytest.mark.slow
 def test_the_folder_can_be_run_again_and_gives_the_same(run_target: Ran, place: Path) -> None:
     again = here(run_target.folder / "scenario.yaml", out=place / "again")
     assert (again.digest, again.models) == (run_target.digest, run_target.models)
@@ -174,6 +175,7 @@ def test_a_source_that_is_done_is_not_run_again(run_target: Ran, target: Path, p
     assert not (again.folder / "source").exists()
 
 
+@pytest.mark.slow
 def test_an_earlier_run_is_written_over_with_its_source(
     run_target: Ran, target: Path, place: Path
 ) -> None:
@@ -222,6 +224,7 @@ def test_ray_gives_the_same_digest_in_both_stages(
     assert other.summary["source"] == run_target.summary["source"]
 
 
+@pytest.mark.slow
 def test_a_source_that_is_not_simply_done_ends_the_run_with_its_code(place: Path) -> None:
     path = pair(
         place / "diverges",

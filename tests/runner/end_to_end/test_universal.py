@@ -150,6 +150,7 @@ def test_what_travels_is_the_encoder_and_nothing_of_heads_or_images(make: Make) 
     )  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_the_cloud_looks_at_no_label(make: Make, tmp_path: Path) -> None:
     file = make()
     found = [vector.tobytes() for vector in tapped(file)[2].values()]
@@ -174,6 +175,7 @@ def test_the_cloud_is_given_no_image_of_a_twin(make: Make, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("changes", [(), ("cloud=null", "partners=all")])
+@pytest.mark.slow_after_first
 def test_a_domain_that_is_left_out_is_told_the_encoder_and_tells_nothing(
     make: Make, tmp_path: Path, changes: tuple[str, ...]
 ) -> None:
@@ -199,6 +201,7 @@ def test_a_domain_that_is_left_out_is_told_the_encoder_and_tells_nothing(
     }
 
 
+@pytest.mark.slow
 def test_left_out_here_is_left_out_of_stage_0_too(make: Make) -> None:
     make(
         "stage-0",

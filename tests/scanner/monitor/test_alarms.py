@@ -251,6 +251,7 @@ def test_receivers_that_hang_are_ended_and_waited_for_once(tmp_path: Path) -> No
     assert all(child.info["status"] == psutil.STATUS_ZOMBIE for child in children)
 
 
+@pytest.mark.slow
 def test_a_running_watch_raises_an_alarm_and_goes_on_while_a_receiver_hangs_and_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -290,6 +291,7 @@ def test_a_running_watch_raises_an_alarm_and_goes_on_while_a_receiver_hangs_and_
     assert not answers
 
 
+@pytest.mark.slow
 def test_once_ends_with_1_for_as_long_as_the_quarantine_lasts(tmp_path: Path) -> None:
     folder, out, file = tmp_path / "in", tmp_path / "out", tmp_path / "alarms.jsonl"
 

@@ -101,6 +101,7 @@ def test_a_total_that_its_exposures_contradict_is_said(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("step", [1, -1])
+@pytest.mark.slow_after_first
 def test_two_reports_of_one_exam_count_each_exposure_once(
     tmp_path: Path, second: list[int], more: dict[str, Any], dlp: float, step: int
 ) -> None:

@@ -152,6 +152,7 @@ def test_the_order_in_which_phantoms_come_makes_no_difference_while_none_is_judg
     ("second", "state", "status"),
     [(0.0, "active", "pass"), (4.0, "quarantined", "fail"), (None, "warn", "warn")],
 )
+@pytest.mark.slow_after_first
 def test_a_second_phantom_of_the_same_day_decides_an_alarm(
     tmp_path: Path, second: float | None, state: str, status: str
 ) -> None:

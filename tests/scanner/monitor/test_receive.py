@@ -187,6 +187,7 @@ def test_a_sender_that_sends_without_end_is_hung_up_on() -> None:
         assert len(KEPT.objects) == 1
 
 
+@pytest.mark.slow
 def test_silent_connections_do_not_shut_out_a_scanner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receive, "MAX_SILENT_CONNECTIONS", 10)
     with DicomReceiver(KEPT, port=0) as receiver, ExitStack() as callers:

@@ -324,6 +324,7 @@ def watching(tmp_path: Path) -> subprocess.Popen[str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.slow_after_first
 def test_a_signal_ends_it_cleanly_with_the_totals(tmp_path: Path, number: int) -> None:
     drop(tmp_path / "in", "a.dcm", image())
     process = watching(tmp_path)
@@ -406,6 +407,7 @@ for n in range(int(sys.argv[2])):
 
 
 @pytest.mark.parametrize("count", [200, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_files_dropped_by_another_process_are_each_counted_once(
     count: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

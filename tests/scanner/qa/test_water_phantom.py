@@ -91,6 +91,7 @@ def test_cupping_lowers_the_centre_by_its_depth_and_half_of_it_against_the_edge(
     assert mean.sd == pytest.approx(summarize_phantoms()[0].sd, rel=0.03)
 
 
+@pytest.mark.slow
 def test_rings_raise_the_noise_and_the_ring_index_and_leave_the_mean():
     strong, _ = summarize_phantoms(HardwareCondition(ring=6), FINE, images=10)
     assert strong.sd > 1.5 * summarize_phantoms()[0].sd
@@ -220,6 +221,7 @@ CONDITIONS = {
         for own, condition in CONDITIONS.items()
     ],
 )
+@pytest.mark.slow_after_first
 def test_a_drawn_phantom_measures_like_a_scanned_one(kernel, condition):
     protocol = PhantomProtocol(kernel=kernel)
     pixels, spread = averaged(

@@ -317,5 +317,6 @@ def test_each_kind_of_incident_has_a_signature() -> None:
 
 
 @pytest.mark.parametrize("kind", SIGNATURES)
+@pytest.mark.slow_after_first
 def test_an_incident_has_its_signature_in_the_phantoms(kind: str) -> None:
     SIGNATURES[kind]()

@@ -39,6 +39,7 @@ def check_local(kernel, side):
 
 
 @pytest.mark.parametrize("kernel", ONE_FAST_KERNEL)
+@pytest.mark.slow
 def test_local_noise_in_a_thorax_is_that_of_backprojected_rays(kernel):
     check_local(kernel, 96)
 

@@ -93,6 +93,7 @@ def count_patients(catalogue):
         ([f"{site}/{{}}/{{}}.png" for site in ("siteA", "Site 2", "west_clinic")], 4, 24, 3),
     ],
 )
+@pytest.mark.slow_after_first
 def test_pictures_are_labelled_by_their_folders(patterns, count, patients, twins):
     for pattern in patterns:
         write_pictures(pattern, count)
@@ -272,6 +273,7 @@ def test_the_methods_of_its_header_are_compared_on_equal_terms():
     assert re.findall(r"(\w+) \*", result.output) == ["pooled"]
 
 
+@pytest.mark.slow
 def test_the_starter_learns_on_pictures_from_scratch():
     write_pictures("{}/{}.png")
     take_alternative(write_starter("mine", data=DATA).path, FROM_SCRATCH)
@@ -315,6 +317,7 @@ def test_a_bare_pacs_export_says_which_table_to_add():
         ("imagesTr/a_{}_0000.nii.gz", "labelsTr/a_{}.nii.gz"),
     ],
 )
+@pytest.mark.slow_after_first
 def test_volumes_with_masks_are_segmented(image, mask):
     write_volumes(image, mask, offset=1024)
     source, catalogue, _ = plan_starter()

@@ -207,6 +207,7 @@ def test_large_messages_survive_the_scripted_crash_of_their_sender(
     ],
     ids=["one, synchronous", "two, asynchronous"],
 )
+@pytest.mark.slow
 def test_who_is_killed_unasked_is_revived_and_the_run_is_degraded(
     executor: RayExecutor, pace: Any, names: list[str], tmp_path: Path
 ) -> None:

@@ -169,12 +169,14 @@ GRAPHS = {
 
 
 @pytest.mark.parametrize("graph", GRAPHS)
+@pytest.mark.slow_after_first
 def test_one_round_gives_every_twin_the_pooled_head(graph: str, tmp_path: Path) -> None:
     run = make_sites(GRAPHS[graph], rounds=1)
     assert_pooled(play(run, tmp_path), draw_all(run))
 
 
 @pytest.mark.parametrize("graph", ["ring", "complete", "exponential"])
+@pytest.mark.slow_after_first
 def test_each_record_reaches_each_twin_once_as_predicted(graph: str, tmp_path: Path) -> None:
     run = make_sites(GRAPHS[graph], rounds=4)
     cost = Records().predict_cost(run.world.topology.union_graph(), 4, 1000)
@@ -203,6 +205,7 @@ def make_storm(seed: int, **settings: Any) -> Sites:
 
 
 @pytest.mark.parametrize("seed", keep_fast(range(1, 22), 1))
+@pytest.mark.slow
 def test_faults_only_delay_the_pooled_head(seed: int, tmp_path: Path) -> None:
     run = make_storm(seed)
     outcome = play(run, tmp_path, shuffle=seed)
@@ -229,6 +232,7 @@ def test_the_record_of_an_absent_twin_stays(tmp_path: Path) -> None:
     assert_pooled(play(run, tmp_path), draw_all(run))
 
 
+@pytest.mark.slow
 def test_a_new_version_replaces_the_old_one(tmp_path: Path) -> None:
     studies = {"ct-02": lambda round: draw_site("ct-02", 20 if round < 2 else 45)}
     run = make_sites(studies=studies, rounds=8)
@@ -305,6 +309,7 @@ def test_an_impossible_record_is_excluded_by_all(forgery: str, tmp_path: Path) -
 
 @pytest.mark.parametrize("attackers", [(), ("ct-02",), ("ct-02", "ct-06")])
 @pytest.mark.parametrize("suspects", ["name", "drop"])
+@pytest.mark.slow_after_first
 def test_wrong_labels_are_named_or_dropped(
     suspects: str, attackers: tuple[str, ...], tmp_path: Path
 ) -> None:
@@ -366,6 +371,7 @@ class Hoarding(Records):
         return exchange
 
 
+@pytest.mark.slow
 def test_a_relay_that_keeps_records_back_only_delays_them(tmp_path: Path) -> None:
     run = make_sites(exchange=Hoarding(), rounds=12)
     assert_pooled(play(run, tmp_path), draw_all(run))

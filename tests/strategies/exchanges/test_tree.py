@@ -202,6 +202,7 @@ def test_a_twin_that_is_revived_during_the_sweep_counts_once(at: float, tmp_path
 
 
 @pytest.mark.parametrize("back", [40.0, 40.3, 40.6, 40.9, 41.2])
+@pytest.mark.slow_after_first
 def test_a_twin_that_returns_does_not_add_its_old_model(back: float, tmp_path: Path) -> None:
     run = make_run(
         topologies.Ring(4), rounds=10, round_seconds=5.0, incidents=[Outage("ct-02", 0.1, back)],

@@ -94,6 +94,7 @@ def test_the_length_of_updates_changes_nothing_in_their_similarity() -> None:
     [{}, {"eps1": 0.4, "eps2": 1.0, "gamma": 0.0}, {"eps1": 0.4, "eps2": 1.0, "gamma": 0.5}],
     ids=repr,
 )
+@pytest.mark.slow_after_first
 def test_two_groups_with_opposed_labels_are_recovered_exactly(
     linkage: str, limits: dict[str, float]
 ) -> None:
@@ -111,6 +112,7 @@ def test_then_every_twin_is_right_where_fedavg_cannot_be() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow_after_first
 def test_twins_that_learn_the_same_are_never_parted_and_learn_as_under_fedavg_bit_for_bit(
     seed: int,
 ) -> None:

@@ -42,6 +42,7 @@ def test_every_backbone_gives_maps_of_strides_4_8_16(backbone: DetectorBackbone)
 
 
 @pytest.mark.parametrize("backbone", ["mobilenet_v3_small", "resnet18", "squeezenet1_1"])
+@pytest.mark.slow_after_first
 def test_a_fine_detector_pools_small_regions_at_stride_2_and_proposes_as_before(
     backbone: DetectorBackbone,
 ) -> None:

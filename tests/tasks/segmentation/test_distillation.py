@@ -63,6 +63,7 @@ def teacher() -> Vector:
 
 
 @pytest.mark.parametrize("knowledge", [Distil()], ids=type)
+@pytest.mark.slow
 def test_a_structure_that_a_twin_has_not_contoured_is_learned_from_a_neighbour(
     knowledge: DistillationPolicy, teacher: Vector
 ) -> None:
@@ -77,6 +78,7 @@ def test_a_structure_that_a_twin_has_not_contoured_is_learned_from_a_neighbour(
 
 
 @pytest.mark.parametrize("knowledge", [Mutual()], ids=type)
+@pytest.mark.slow
 def test_the_received_model_learns_too(knowledge: DistillationPolicy, teacher: Vector) -> None:
     task = build((True, True), knowledge)
     teachers = [Teacher("ct-02", teacher, 1.0, 8)]
