@@ -1,7 +1,5 @@
 """Define the `audit` command: membership inference against the models of a run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

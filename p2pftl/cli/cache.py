@@ -1,7 +1,5 @@
 """Define the `cache` command: list and clear the decoded images and their features."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Define the `compare` and `sweep` commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Define the `keys` command."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

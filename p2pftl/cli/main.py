@@ -5,8 +5,6 @@ input, 3 done but degraded, 130 interrupted, 1 any other error. Slow imports are
 commands that need them.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import re
@@ -390,7 +388,7 @@ def _load_scenario(
     method: str | None,
     variant: str | None,
     seed: int | None,
-) -> Scenario:
+) -> "Scenario":
     from p2pftl.scenario.load import load_scenario
     from p2pftl.scenario.methods import describe_overridden_method, list_unequal_settings
     from p2pftl.scenario.serialize import dump_method
@@ -455,7 +453,7 @@ def _find_run_to_resume(
     return file, out, read_seed(out) if seed is None else seed
 
 
-def _print_policy_files(scenario: Scenario) -> None:
+def _print_policy_files(scenario: "Scenario") -> None:
     """Print the Python files that the scenario and its source task run."""
     from p2pftl.scenario.load import load_source_task
 
@@ -464,6 +462,6 @@ def _print_policy_files(scenario: Scenario) -> None:
         print_text(f"this scenario runs code from {path} (SHA-256 {sha256[:12]}...)")
 
 
-def _set_twins_per_actor(scenario: Scenario, workers: int) -> Scenario:
+def _set_twins_per_actor(scenario: "Scenario", workers: int) -> "Scenario":
     twins = len(scenario.topology.build(scenario.seed).names)
     return replace(scenario, twins_per_actor=-(-twins // workers))

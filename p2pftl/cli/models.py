@@ -1,7 +1,5 @@
 """Define the `predict` and `export` commands."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Define the commands of live mode: `site ...`, `federate`, and `run` for a federation file."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence
@@ -337,7 +335,7 @@ def run_node(
     return run_site(_admit(file, folder, accept), executor, quiet=quiet, time_limit=time_limit)
 
 
-def _admit(file: Path, folder: Path, accept: str | None) -> Admission:
+def _admit(file: Path, folder: Path, accept: str | None) -> "Admission":
     from p2pftl.live.admission import admit
     from p2pftl.live.membership.consent import check_fingerprint
     from p2pftl.live.membership.records import format_fingerprint
@@ -385,7 +383,7 @@ def _parse_twins(options: Sequence[str], scanners: Sequence[str]) -> dict[str, d
     return twins
 
 
-def _write_card(site: Site) -> None:
+def _write_card(site: "Site") -> None:
     from p2pftl.live.membership.cards import CARD_SUFFIX
     from p2pftl.utils.atomic_write import write_atomically
 
@@ -401,7 +399,7 @@ def _write_card(site: Site) -> None:
     print_text(f"card {made.fingerprint}")
 
 
-def _find_federation(folder: Path, file: Path | None) -> tuple[Site, ConsentStore]:
+def _find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentStore"]:
     from p2pftl.live.membership.consent import ConsentStore, list_consents
     from p2pftl.live.membership.federation_file import read_federation
     from p2pftl.live.membership.site import open_site
@@ -417,7 +415,7 @@ def _find_federation(folder: Path, file: Path | None) -> tuple[Site, ConsentStor
     return site, consents[-1]
 
 
-def _print_network(view: NetworkView, own: str, rounds: int) -> None:
+def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
     from p2pftl.pacs.store import OUT_OF_SERVICE
     from p2pftl.results.formatting import format_bytes, format_seconds
 

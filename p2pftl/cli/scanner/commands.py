@@ -1,7 +1,5 @@
 """The commands of `p2pftl twin`: state, log and quality assurance of a scanner."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -387,7 +385,7 @@ def service(
     return 0
 
 
-def _load_limits(file: Path | None) -> QaPolicy | None:
+def _load_limits(file: Path | None) -> "QaPolicy | None":
     if file is None:
         return None
     from p2pftl.scenario.limits_file import load_limits
@@ -397,7 +395,7 @@ def _load_limits(file: Path | None) -> QaPolicy | None:
 
 def _load_site_rule(
     file: Path | None, patient: str = "", protocol: str = "", shown: Sequence[str] | None = None
-) -> SitePhantomRule:
+) -> "SitePhantomRule":
     """Return the patterns of a site, with the kernels that `file` adds."""
     from p2pftl.scanner.readers.headers import SitePhantomRule
 

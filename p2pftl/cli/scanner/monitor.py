@@ -1,7 +1,5 @@
 """Alarms and page updates of `p2pftl twin watch`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -63,7 +61,7 @@ class Monitor:
         self._dispatcher = AlarmDispatcher(out, channels, print_text)
         self._pages = PageUpdater(out / PAGES_FOLDER, print_text, once=once)
 
-    def __enter__(self) -> Monitor:
+    def __enter__(self) -> "Monitor":
         self._dispatcher.__enter__()
         return self
 
@@ -76,7 +74,7 @@ class Monitor:
         """Whether a scanner was in quarantine at the last update."""
         return any(alarm.in_quarantine for alarm in self._dispatcher.alarms)
 
-    def update(self, logs: Mapping[str, DeviceLog]) -> None:
+    def update(self, logs: Mapping[str, "DeviceLog"]) -> None:
         """Take the logs of all twins after a poll."""
         has_news = self._dispatcher.update(logs)
         self._pages.update(logs, urgent=has_news)
@@ -102,7 +100,7 @@ def write_pages(
 
 def load_scanner_records(
     place: Path, names: Sequence[str], run: Path | None, now: float, days: int
-) -> list[ScannerRecord]:
+) -> list["ScannerRecord"]:
     """Read what the pages show at the time `now`, POSIX seconds; the rest as of `write_pages`."""
     from p2pftl.events import RunPlanned
     from p2pftl.results import record
