@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
@@ -41,11 +42,8 @@ def dump_sections(scenario: Scenario, keys: Sequence[str]) -> dict[str, Any]:
     Raises:
         ScenarioError: E126 if a policy is not registered under any name
     """
-    hints = get_type_hints(Scenario, include_extras=True)
-    return {
-        key: _convert_value(getattr(scenario, key), _find_policy_annotation(hints[key]))
-        for key in keys
-    }
+    policies = _find_policy_fields(Scenario)
+    return {key: _convert_value(getattr(scenario, key), policies[key]) for key in keys}
 
 
 def dump_method(scenario: Scenario) -> dict[str, Any]:
@@ -61,12 +59,16 @@ def dump_yaml(plain: Mapping[str, Any]) -> str:
     return text
 
 
+@cache
+def _find_policy_fields(cls: type) -> Mapping[str, Policy | None]:
+    hints = get_type_hints(cls, include_extras=True)
+    return {name: _find_policy_annotation(hint) for name, hint in hints.items()}
+
+
 def _dump_fields(value: Any) -> dict[str, Any]:
-    hints = get_type_hints(type(value), include_extras=True)
+    policies = _find_policy_fields(value.__class__)
     return {
-        item.name: _convert_value(
-            getattr(value, item.name), _find_policy_annotation(hints[item.name])
-        )
+        item.name: _convert_value(getattr(value, item.name), policies[item.name])
         for item in dataclasses.fields(value)
         if item.init and item.metadata.get("key", True)
     }
