@@ -180,7 +180,7 @@ class StudyStore:
             )
             self._db.row_factory = sqlite3.Row
             # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
-            self._db.executescript(f"PRAGMA secure_delete = ON; {_SCHEMA}")
+            self._db.executescript(f"PRAGMA secure_delete = ON; BEGIN; {_SCHEMA} COMMIT;")
 
     def close(self) -> None:
         self._db.close()
