@@ -104,9 +104,9 @@ class Pacs:
 
 @pytest.fixture
 def pacs() -> Iterator[Pacs]:
-    gc.freeze()  # or the collection takes longer than the test
+    gc.collect()
+    gc.freeze()  # or each collection takes longer than the test
     with ExitStack() as stack:
-        stack.callback(gc.unfreeze)
         stack.callback(gc.collect)  # so that a socket that was left open is blamed on this test
         yield Pacs(stack)
 
