@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,8 @@ from tests import hub
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model
 
-pytest.importorskip("peft")
+# importorskip would cost every process of the suite seconds
+pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="needs the extra `pretrained`")
 COHORT = blobs(8)
 IMAGES = torch.from_numpy(COHORT.images())
 
