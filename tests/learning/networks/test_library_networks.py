@@ -16,14 +16,6 @@ from tests.learning.classifiers import build_task_network
 
 PATCHES, ANSWER = torch.rand(2, 1, 16, 32, 32), torch.zeros(2, 3, 16, 32, 32)
 MONAI: dict[str, dict[str, Any]] = {
-    "UNETR": {
-        "in_channels": 1,
-        "img_size": [16, 32, 32],
-        "feature_size": 4,
-        "hidden_size": 24,
-        "mlp_dim": 24,
-        "num_heads": 2,
-    },
     "DynUNet": {
         "spatial_dims": 3,
         "in_channels": 1,
@@ -36,6 +28,14 @@ MONAI: dict[str, dict[str, Any]] = {
     },
     "SegResNetDS": {"spatial_dims": 3, "in_channels": 1, "init_filters": 8, "dsdepth": 2},
     "BasicUNetPlusPlus": {"spatial_dims": 3, "in_channels": 1, "features": [4, 4, 8, 8, 8, 4]},
+    "UNETR": {
+        "in_channels": 1,
+        "img_size": [16, 32, 32],
+        "feature_size": 4,
+        "hidden_size": 24,
+        "mlp_dim": 24,
+        "num_heads": 2,
+    },
 }
 
 
