@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, NoReturn
-from xml.etree.ElementTree import ParseError
+from xml.etree.ElementTree import Element, ParseError, fromstring
 from xml.parsers import expat
 
 import networkx as nx
@@ -201,7 +201,8 @@ def _parse_graphml(data: bytes, path: str) -> nx.Graph[Any]:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            drawn = next(nx.readwrite.graphml.GraphMLReader()(string=data))
+            drawn: nx.Graph[Any] = next(nx.GraphMLReader()(string=data))
+            drawn.graph.update(_read_defaults(fromstring(data)))
     except (
         nx.NetworkXError,
         ParseError,
@@ -219,9 +220,25 @@ def _parse_graphml(data: bytes, path: str) -> nx.Graph[Any]:
             where=path,
             fix=fix,
         ) from error
-    if isinstance(drawn, nx.MultiDiGraph):
-        return nx.DiGraph(drawn)
-    return nx.Graph(drawn) if isinstance(drawn, nx.MultiGraph) else drawn
+    simple = nx.DiGraph(drawn) if drawn.is_directed() else nx.Graph(drawn)
+    for source, target, own in drawn.edges(data=True):  # the conversion merges their attributes
+        simple[source][target].clear()
+        simple[source][target].update(own)
+    return simple
+
+
+def _read_defaults(root: Element) -> dict[str, dict[str, Any]]:
+    """Return `node_default` and `edge_default`; networkx leaves out keys that are for both."""
+    keys, values = nx.GraphMLReader().find_graphml_keys(root)  # type: ignore[no-untyped-call]
+    given = [key.get("id") for key in root.findall("{*}key") if key.findtext("{*}default")]
+    return {
+        f"{kind}_default": {
+            keys[key]["name"]: values[key]
+            for key in given
+            if keys[key]["for"] in (kind, "all", None)
+        }
+        for kind in ("node", "edge")
+    }
 
 
 def _map_twin_names(drawn: nx.Graph[Any], scan: _GraphmlScan, path: str) -> dict[str, str]:
@@ -279,7 +296,7 @@ def _check_link_value(key: str, value: object, where: str) -> float:
     if not low <= value <= high:
         raise TopologyError(
             codes.INVALID_GRAPH_ATTRIBUTE,
-            f"{key} = {value:g} is out of range",
+            f"{key} = {value!s:.24} is out of range",
             where=where,
             fix=f"{key} is {meaning}",
         )

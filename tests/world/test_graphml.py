@@ -64,9 +64,10 @@ def test_edge_values_override_the_common_link_and_the_rest_stays(draw: Path) -> 
     assert ("b", "c") not in topology.links
 
 
-def test_the_default_of_a_key_holds_where_no_value_is_given(draw: Path) -> None:
+@pytest.mark.parametrize("scope", ['for="edge"', 'for="all"', ""])
+def test_the_default_of_a_key_holds_where_no_value_is_given(draw: Path, scope: str) -> None:
     keys = (
-        '<key id="j" for="edge" attr.name="jitter" attr.type="double"><default>0.5</default></key>'
+        f'<key id="j" {scope} attr.name="jitter" attr.type="double"><default>0.5</default></key>'
         '<key id="r" for="node" attr.name="region" attr.type="string"><default>west</default></key>'
     )
     edges = CHAIN.replace('"b"/>', '"b"><data key="j">0.25</data></edge>', 1)
@@ -74,6 +75,25 @@ def test_the_default_of_a_key_holds_where_no_value_is_given(draw: Path) -> None:
     topology = read_graphml(str(draw))
     assert (topology.links["a", "b"].jitter, topology.links["c", "b"].jitter) == (0.25, 0.5)
     assert topology.groups == dict.fromkeys("abc", "west")
+
+
+def test_an_empty_default_names_no_region(draw: Path) -> None:
+    key = '<key id="r" for="node" attr.name="region" attr.type="string"><default/></key>'
+    draw.write_text(drawn(NODES + CHAIN).replace(HEAD, HEAD + key))
+    assert read_graphml(str(draw)).groups == {}
+
+
+def test_an_edge_that_is_drawn_again_keeps_no_earlier_value(draw: Path) -> None:
+    earlier = '<edge source="b" target="a"><data key="l">9</data></edge>'
+    draw.write_text(drawn(NODES + earlier + CHAIN))
+    assert read_graphml(str(draw)).links == {}
+
+
+def test_an_integer_beyond_all_floats_is_out_of_range(draw: Path) -> None:
+    edge = f'<edge source="a" target="c"><data key="w">{10**400}</data></edge>'
+    draw.write_text(drawn(NODES + CHAIN + edge))
+    with pytest.raises(P2pftlError, match="E212"):
+        read_graphml(str(draw))
 
 
 def test_a_directed_drawing_with_all_opposites_is_undirected_with_links_by_direction(
