@@ -100,8 +100,12 @@ class TrainedModel:
         from p2pftl.learning.distillation.losses import pool_embeddings
 
         batches: list[Any] = []
-        with self._last_layer.register_forward_pre_hook(
-            lambda _, inputs: batches.append(pool_embeddings(inputs[0]).double().numpy())
+        last: dict[str, Tensor] = {}  # of a layer that runs repeatedly, the last call counts
+        with (
+            self._last_layer.register_forward_pre_hook(lambda _, args: last.update(input=args[0])),
+            self.network.register_forward_hook(
+                lambda *_: batches.append(pool_embeddings(last["input"]).double().numpy())
+            ),
         ):
             yield batches
 
