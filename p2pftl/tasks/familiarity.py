@@ -18,7 +18,6 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.data.volumes.cohort import Volume, VolumeCohort
-from p2pftl.data.volumes.grid import find_box
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.params import Vector
 from p2pftl.utils.rng import make_generator
@@ -28,6 +27,7 @@ MAX_IMAGES = 256  # more would cost time, and hardly change a mean
 MAX_FEATURES = 8192  # more would bloat the card
 FOLDS = 5
 BINS = 32
+STRAY_SHARE = 0.005  # of the tissue on each side of a volume: a cable must not widen its box
 SHRINKAGE = 0.1  # of each variance towards their mean: a feature may never vary in a small sample
 LIMIT_DEVIATIONS = 3.0  # above the mean logarithm of the distances of held-out patients
 
@@ -80,10 +80,20 @@ def compute_histogram(volume: Volume, window: tuple[float, float]) -> Floats:
         window: centre and width, HU
     """
     limits = window[0] - window[1] / 2, window[0] + window[1] / 2
-    volume = volume[find_box(volume, limits[0])]  # some sources keep the air around the patient
+    volume = _crop_to_body(volume, limits[0])  # some sources keep the air around the patient
     counts = sum(np.histogram(plane.clip(*limits), BINS, limits)[0] for plane in volume)
     # Without the root, the variance of air would hide that of all tissues.
     return np.asarray(np.sqrt(counts / volume.size))
+
+
+def _crop_to_body(volume: Volume, floor: float) -> Volume:
+    """Return the box of the voxels above `floor`, HU, without STRAY_SHARE of them on each side."""
+    is_tissue, box = volume > floor, []
+    for axes in ((1, 2), (0, 2), (0, 1)):
+        total = is_tissue.sum(axes).cumsum()
+        first, last = np.searchsorted(total, total[-1] * np.array([STRAY_SHARE, 1 - STRAY_SHARE]))
+        box.append(slice(first, last + 1))
+    return volume[tuple(box)]
 
 
 def fit_reference(embeddings: Floats, patients: Integers) -> dict[str, Any] | None:

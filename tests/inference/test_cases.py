@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 from PIL import Image
+from torch import Tensor, nn
 from typer.testing import CliRunner
 
 import p2pftl
@@ -54,6 +55,33 @@ def test_the_histogram_of_a_volume_is_that_of_the_window_without_the_air_around_
     volume = np.array([[[45, -1000, 45, 3000]]], np.int16)
     shares = compute_histogram(np.pad(volume, 3, constant_values=-1000), (40, 320)) ** 2
     assert shares[[0, 16, 31]] == pytest.approx([0.25, 0.5, 0.25])
+
+
+def test_stray_voxels_beside_the_patient_do_not_change_the_histogram() -> None:
+    volume = np.pad(np.full((10, 10, 10), 45, np.int16), 5, constant_values=-1000)
+    volume[0, 0, 0] = volume[-1, -1, -1] = 0
+    assert compute_histogram(volume, (40, 320))[16] == 1
+    assert compute_histogram(np.full_like(volume, -1000), (40, 320))[0] == 1
+
+
+class TwoViews(nn.Module):
+    """Answers for an image and for its negative, so that its head runs twice."""
+
+    def __init__(self, classes: int) -> None:
+        super().__init__()
+        self.features, self.head = nn.Conv2d(1, 8, 3), nn.Linear(8, classes)
+
+    def forward(self, images: Tensor) -> Any:
+        views = (self.features(view).relu().mean((2, 3)) for view in (-images, images))
+        return sum(map(self.head, views))
+
+
+def test_a_network_whose_head_runs_twice_knows_its_images(pictures: Path, tmp_path: Path) -> None:
+    run = train(
+        tmp_path / "run", describe_pictures(pictures), model=f"{__name__}:TwoViews", **ALONE
+    )
+    table = run.twin("ct-01", trust=True).predict(list_test_files(pictures))
+    assert table[UNFAMILIAR].tolist() == [False] * 8
 
 
 def test_other_images_are_flagged_with_one_warning(
