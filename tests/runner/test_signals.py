@@ -76,7 +76,8 @@ def check_folder(run: Watched) -> None:
     assert not list(run.out.rglob(".*.part"))
     if any(twin["rounds"] for twin in found["twins"].values()):
         assert len(list((run.out / "models").glob("*.safetensors"))) == len(found["twins"])
-        assert list((run.out / "state").glob("checkpoint-*/contents.state"))
+        # on Ray, a short run can finish before its first checkpoint
+        assert whole or list((run.out / "state").glob("checkpoint-*/contents.state"))
     assert run_report.write_run_report(run.out).exists()
 
 
