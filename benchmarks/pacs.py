@@ -4,7 +4,8 @@ answer    from the last of 300 slices of 512 x 512 to the answer in the PACS, le
           against `p2pftl predict` and against a prediction in a process that has the model loaded
 memory    private memory of the node while it receives, learns and answers 1,000 small studies
 
-python -m benchmarks.pacs answer|memory [--executor ray|local] [--quiet-seconds 5] [--out FILE.json]
+python -m benchmarks.pacs answer|memory [--executor ray|local] [--quiet-seconds 5]
+[--studies 1000] [--out FILE.json]
 """
 
 from __future__ import annotations
@@ -132,11 +133,12 @@ def read_private_megabytes(process: psutil.Process) -> float:
     return float(memory.rss - memory.shared + memory.swap) / 1e6
 
 
-def measure_memory(running: RunningSite) -> Iterator[Row]:
+def measure_memory(running: RunningSite, studies: int) -> Iterator[Row]:
     assert running.site.process is not None
     node = psutil.Process(running.site.process.pid)
-    while len(running.labels) < STUDIES:
-        seconds, megabytes = time_call(running.add_studies, STEP), dict[str, float]()
+    while len(running.labels) < studies:
+        count = min(STEP, studies - len(running.labels))
+        seconds, megabytes = time_call(running.add_studies, count), dict[str, float]()
         for process in (node, *node.children(recursive=True)):
             with suppress(psutil.Error):
                 name = "node" if process == node else "others"
@@ -146,16 +148,14 @@ def measure_memory(running: RunningSite) -> Iterator[Row]:
         yield {"studies": len(running.labels), "seconds": round(seconds, 1), **figures}
 
 
-BENCHMARKS = {"answer": measure_answer, "memory": measure_memory}
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("benchmark", choices=BENCHMARKS)
+    parser.add_argument("benchmark", choices=("answer", "memory"))
     parser.add_argument("--executor", choices=("ray", "local"), default="ray")
     parser.add_argument("--quiet-seconds", type=float, default=5.0)
+    parser.add_argument("--studies", type=int, default=STUDIES, help="how many `memory` sends")
     parser.add_argument("--out", type=Path)
     parser.add_argument("--keep", type=Path, help="empty folder for the site and its PACS")
     options, rows = parser.parse_args(), []
@@ -167,7 +167,12 @@ def main() -> None:
         pacs = stack.enter_context(BuiltInPacs(folder / "pacs", [], site.address))
         site.create(answers=pacs.address, quiet_seconds=options.quiet_seconds)
         stack.enter_context(site.run_node(federate([site], "topology.twins=1"), options.executor))
-        for row in BENCHMARKS[options.benchmark](RunningSite(site, pacs, options.quiet_seconds)):
+        running = RunningSite(site, pacs, options.quiet_seconds)
+        if options.benchmark == "answer":
+            measurements = measure_answer(running)
+        else:
+            measurements = measure_memory(running, options.studies)
+        for row in measurements:
             print(json.dumps(row), flush=True)
             rows.append(row)
     if options.out:
