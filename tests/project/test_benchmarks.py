@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import pkgutil
+import re
 import runpy
+import shlex
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -30,6 +34,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.utils.rng import make_generator
 from tests.hub import require_hub_model
+from tests.project.test_docs import blocks
 
 ROOT = Path(__file__).parents[2]
 MACHINE = {"processor": "x", "cores": 2}
@@ -178,6 +183,30 @@ def test_the_performance_page_has_only_known_tables() -> None:
     places = {line.split()[2] for line in page.splitlines() if line.startswith("<!-- bench: ")}
     assert {"rounds", "peers"} <= places <= set(table.TABLES)
     table.fill(page, [])
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+def test_the_commands_of_the_performance_page_fill_all_its_tables(tmp_path: Path) -> None:
+    """This installs Flower from the registry, in a temporary environment of some GB."""
+    options = {
+        "benchmarks.rounds": "--twins 4 --rounds 3 --repeat 1",
+        "benchmarks.peers": "--points M1:4 --rounds 3 --repeat 1",
+        "benchmarks.pacs": "--studies 40",
+        "benchmarks.table": "page.md",
+    }
+    markers = re.findall(r"<!-- /?bench.*-->", table.PAGE.read_text())
+    page = tmp_path / "page.md"
+    page.write_text("\n".join(markers))
+    (block,) = blocks("docs/performance.md")
+    environ = os.environ | {"PYTHONPATH": str(ROOT)}
+    for line in block.text.splitlines():
+        module, *arguments = shlex.split(line.removeprefix("python -m "))
+        command = [sys.executable, "-m", module, *arguments, *options[module].split()]
+        subprocess.run(command, cwd=tmp_path, env=environ, check=True)
+    assert table.NOTHING not in page.read_text()
+    for row in ("| p2pftl, auto | M1 | 4 |", "| flower |", "\n| 40 |"):
+        assert row in page.read_text()
 
 
 # ---------------------------------------------------------------------- the workload
