@@ -24,7 +24,7 @@ METHODS = {
     "local": "local",
 }
 MAIN = ("gossip-lda", "gossip-exact", "fedavg", "scaffold", "clustered-split")
-HEADLINE = ("gossip-lda", "server-lda", "fedavg", "local-lda")
+HEADLINE = ("gossip-lda", "server-lda", "local-lda")
 REAL = {
     "accuracy": "accuracy",
     "precision": "precision",

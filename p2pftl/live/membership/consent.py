@@ -225,8 +225,23 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
         ("code", ", ".join(code) or "none besides p2pftl"),
         ("privacy", _describe_privacy(file)),
     ]
-    leaving = _list_outgoing(file, cards, site)
-    return rows + [("" if index else "leaves", text) for index, text in enumerate(leaving)]
+    risks = _list_risks(file) if site.config.twins else ()
+    for title, texts in (("leaves", _list_outgoing(file, cards, site)), ("risks", risks)):
+        rows += [("" if index else title, text) for index, text in enumerate(texts)]
+    return rows
+
+
+def _list_risks(file: FederationFile) -> Iterator[str]:
+    outline = file.terms.outline
+    if not _look_up(file.scenario.value, "privacy", "epsilon"):
+        yield (
+            "the organiser chooses the weights, and can choose them so that images and their"
+            " labels can be reconstructed from what leaves"
+        )
+    if outline.disclosure:
+        yield "the difference of two versions of a twin's statistics can show a single patient"
+    if outline.secure_sum:
+        yield "a member with two twins can bypass secure aggregation and see a single model"
 
 
 def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> Iterator[str]:
@@ -251,7 +266,7 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
             yield "the QA state of each scanner, and figures of its phantom scans, to all members"
         shares = site.config.limits.share_scores
         yield "test scores and confusion matrix, to all members" if shares else "no scores"
-        yield "no image, label of an image, file name or private key"
+        yield "no image file, file name or private key"
     else:
         yield "this site's status, and the encrypted messages that it keeps for others"
 

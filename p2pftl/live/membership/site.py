@@ -73,7 +73,8 @@ class SiteLimits:
         max_epsilon: most privacy that the patients of one data folder may lose in all federations
             together, null for no limit
         max_delta: largest delta of a federation under `max_epsilon`
-        require_secure_aggregation: whether other sites may see only sums of models
+        require_secure_aggregation: whether to refuse terms without secure aggregation; a member
+            with two twins can bypass it
         min_patients: a twin with fewer training patients publishes no class statistics
         share_scores: whether the other sites see the test scores of this site
     """
