@@ -5,7 +5,7 @@ The twins continue if it is offline.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Set
 from statistics import median_low
 from typing import Any
 
@@ -42,10 +42,10 @@ CHECKPOINT_FIELDS = (
 
 
 class Cloud:
-    """Server that collects the twins' uploads and answers each with one or more models.
+    """Server that collects the twins' uploads and answers each with a model.
 
     It answers when all twins have uploaded, at the latest `deadline` seconds after the first
-    upload. A twin that sends an empty upload, only to receive the answer, gets the same models as
+    upload. A twin that sends an empty upload, only to receive the answer, gets the same model as
     the first of the other twins. An answer also contains the current round of the twins: in
     lockstep a twin that was offline joins it. If only uploads of a round that was merged before
     arrive, their twins get the newest model, unless the cloud keeps several.
@@ -175,8 +175,7 @@ class Cloud:
         without_upload = self.uploads.keys() - uploads.keys()
         if self._are_late(uploads):
             models = {
-                name: (gather_ranges(self.model, upload.ranges),)
-                for name, upload in uploads.items()
+                name: gather_ranges(self.model, upload.ranges) for name, upload in uploads.items()
             }
             self._send_models(t, models, without_upload)
             self.uploads = {}
@@ -236,13 +235,12 @@ class Cloud:
 
     def _update_model(self, reply: CoordinatorReply) -> None:
         """Remember the answer, unless there are several models."""
-        offered = max(len(models) for models in reply.models.values())
-        if len(reply.groups) > 1 or offered > 1:
+        if len(reply.groups) > 1:
             self.model = np.full(self.layout.size, np.nan, np.float32)
             return
         name = min(reply.models)
         ranges = self.uploads[name].header.ranges
-        self.model = scatter_ranges(self.model, ranges, reply.models[name][0])
+        self.model = scatter_ranges(self.model, ranges, reply.models[name])
         self.merged_round = median_low(self.uploads[name].header.round for name in reply.models)
 
     def _score_model(self) -> Mapping[str, float]:
@@ -264,25 +262,18 @@ class Cloud:
         return {key: float(scores[key]) for key in keys if scores.get(key) is not None}
 
     def _send_models(
-        self, t: float, models: Mapping[str, Sequence[Vector]], without_upload: Set[str]
+        self, t: float, models: Mapping[str, Vector], without_upload: Set[str]
     ) -> None:
-        """Send the twins their models, and those of the first twin to all `without_upload`."""
+        """Send the twins their models, and that of the first twin to all `without_upload`."""
         first = min(models)
         for receiver in sorted(models.keys() | without_upload):
             source = first if receiver in without_upload else receiver
             ranges = self.uploads[source].header.ranges
-            for number, model in enumerate(models[source]):
-                payload = self.settings.codecs["answer"].encode(model)
-                self._send_model(t, receiver, ranges, payload, number, len(models[source]))
+            payload = self.settings.codecs["answer"].encode(models[source])
+            self._send_model(t, receiver, ranges, payload)
 
     def _send_model(
-        self,
-        t: float,
-        receiver: str,
-        ranges: Ranges,
-        payload: npt.NDArray[np.uint8],
-        model: int,
-        models: int,
+        self, t: float, receiver: str, ranges: Ranges, payload: npt.NDArray[np.uint8]
     ) -> None:
         self.seq += 1
         upload = self.uploads[receiver]
@@ -307,8 +298,6 @@ class Cloud:
             reply_to=number_message(upload.header.incarnation, upload.header.seq),
             device_status=DeviceStatus(),
             sha256=hash_payload(payload),
-            model=model,
-            models=models,
         )
         if self.keys.knows(receiver):  # it may have been removed since its upload
             self._outputs.append(self.endpoint.send(header, payload))
@@ -316,4 +305,4 @@ class Cloud:
 
 def _convert_to_upload(update: ReceivedUpdate) -> Upload:
     header = update.header
-    return Upload(update.payload.values, header.ranges, header.samples, header.model)
+    return Upload(update.payload.values, header.ranges, header.samples)

@@ -23,14 +23,11 @@ class Upload:
     Attributes:
         values: values of the elements in `ranges`
         ranges: element ranges of the model's flat vector
-        model: number of the model that the twin chose from the last answer; 0 if it held only one,
-            -1 if the twin chose none
     """
 
     values: Vector
     ranges: Ranges
     samples: int
-    model: int = 0
 
 
 @dataclass(frozen=True)
@@ -38,13 +35,12 @@ class CoordinatorReply:
     """Answer of the cloud to the uploads of one round.
 
     Attributes:
-        models: twin -> new values for the ranges it sent, once for each model that it may choose
-            from (usually one); a twin that is left out gets no answer
+        models: twin -> new values for the ranges it sent; a twin that is left out gets no answer
         memory: what the policy gets back at the next call
         groups: twins that share a model, sorted; empty if there is one model for all
     """
 
-    models: Mapping[str, tuple[Vector, ...]]
+    models: Mapping[str, Vector]
     memory: CoordinatorMemory
     groups: tuple[tuple[str, ...], ...] = ()
     metrics: Mapping[str, float] | None = None

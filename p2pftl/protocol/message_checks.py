@@ -27,8 +27,8 @@ def check_claims(
     header = update.header
     _check_role(header)
     if header.kind == "answer":
-        if not 0 <= header.model < header.models:
-            raise MessageError(codes.IMPLAUSIBLE_HEADER, "a model that is not among those offered")
+        if (header.model, header.models) != (0, 1):
+            raise MessageError(codes.IMPLAUSIBLE_HEADER, "an answer must hold exactly one model")
         if settings.pace.lockstep and header.last_merged > proofs.highest:
             raise MessageError(
                 codes.INVALID_ROUND, "the cloud names a round that no twin has reached"

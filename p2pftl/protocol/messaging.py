@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -32,7 +32,7 @@ class RoundState:
         closes: deadline for messages of peers
         cloud_deadline: deadline for the cloud's answer, -inf without an upload
         upload_number: message number of the upload, see `number_message`
-        cloud_answers: received models of the cloud by their number
+        cloud_answers: the cloud's answer under its model number, 0, once it has arrived
         device_status: status of the device that this round's messages carry
         withheld: whether the twin holds its update back, and merges none
         receives_only: whether the twin sends no update but merges those it receives
@@ -63,13 +63,6 @@ class RoundState:
     def sends_nothing(self) -> bool:
         """Whether the messages of this round are empty."""
         return self.withheld or self.receives_only
-
-    @property
-    def has_all_answers(self) -> bool:
-        """Whether all models that the cloud offers have arrived."""
-        return bool(self.cloud_answers) and len(self.cloud_answers) == min(
-            update.header.models for update in self.cloud_answers.values()
-        )
 
 
 @dataclass(frozen=True)
@@ -176,24 +169,6 @@ def draft_message_header(
         device_status=device_status,
         sha256=hash_payload(payload),
     )
-
-
-def choose_cloud_model(
-    cloud_answers: Mapping[int, ReceivedUpdate],
-    loss: Callable[[ReceivedUpdate], float],
-    previous: int,
-) -> int:
-    """Return the number of the cloud's model that fits a twin best, as in IFCA.
-
-    Args:
-        loss: returns the loss of a model on the twin's own studies; of equal losses the first wins
-        previous: number to return if the cloud sent no model
-    """
-    losses = {
-        number: loss(cloud_answers[number]) if len(cloud_answers) > 1 else 0.0
-        for number in sorted(cloud_answers)
-    }
-    return min(losses, key=losses.__getitem__, default=previous)
 
 
 def check_in_time(

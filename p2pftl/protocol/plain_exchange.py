@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pftl import events
-from p2pftl.params import Vector, gather_ranges, scatter_ranges
+from p2pftl.params import Vector, gather_ranges
 from p2pftl.protocol.interfaces import WeightedUpdate
 from p2pftl.protocol.merging import (
     align_update,
@@ -15,7 +15,7 @@ from p2pftl.protocol.merging import (
     filter_anomalous_updates,
     find_merge_round,
 )
-from p2pftl.protocol.messaging import choose_cloud_model, weight_updates
+from p2pftl.protocol.messaging import weight_updates
 from p2pftl.protocol.security.update_filter import discount_refused
 from p2pftl.protocol.transport.mailbox import ReceivedUpdate
 from p2pftl.protocol.twin import NO_PAYLOAD, Twin
@@ -83,15 +83,12 @@ class PlainExchange(Exchange):
         twin.finish_round(now, len(weighted))
 
     def _adopt_cloud_model(self, t: float) -> ReceivedUpdate | None:
-        """Replace the shared elements by the cloud's best answer, and return it if there is one."""
+        """Replace the shared elements by the cloud's answer, and return it if there is one."""
         twin, current = self.twin, self.twin.get_round()
-        twin.chosen_cloud_model = choose_cloud_model(
-            current.cloud_answers, self._compute_loss, twin.chosen_cloud_model
-        )
-        answer = current.cloud_answers.get(twin.chosen_cloud_model)
+        answer = current.cloud_answers.get(0)
         current.number = find_merge_round(current.number, answer, twin.settings)
         if answer is None:
-            if not current.cloud_answers and current.cloud_deadline > -math.inf:
+            if current.cloud_deadline > -math.inf:
                 twin.emit(events.CloudMissed(t=t, twin=twin.name, round=current.number))
             return None
         twin.shared_model = replace(twin.shared_model, vector=self._align_update(answer))
@@ -118,16 +115,6 @@ class PlainExchange(Exchange):
                     )
                 )
         return [update for update, reason in zip(updates, reasons, strict=True) if not reason]
-
-    def _compute_loss(self, answer: ReceivedUpdate) -> float:
-        twin = self.twin
-        if twin.privacy:  # any cloud may offer several models, and would learn from the choice
-            return 0.0
-        vector = scatter_ranges(twin.vector, twin.shared_ranges, self._align_update(answer))
-        number = twin.get_round().number
-        loss = twin.task.score(vector, "train", twin.get_data(), number)["loss"]
-        # None or NaN if the model's answers overflow: it is then chosen last
-        return math.inf if loss is None or math.isnan(loss) else float(loss)
 
     def _align_update(self, update: ReceivedUpdate) -> Vector:
         return align_update(update, self.twin.shared_ranges, self.twin.vector)

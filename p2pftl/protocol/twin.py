@@ -236,7 +236,7 @@ class Twin(TwinMemory):
             payload = self.settings.codecs["upload"].encode(vector)
         header = self.build_header("upload", t, payload, self.shared_model.age, 1.0)
         closes = max(header.closes, header.sent_at)  # the partners' receipts may have come after it
-        header = replace(header, receiver=CLOUD, closes=closes, model=self.chosen_cloud_model)
+        header = replace(header, receiver=CLOUD, closes=closes)
         current.upload_number = self._send(header, payload, patience=wait)
         self._unconfirmed[current.upload_number] = CLOUD
         # Set now, because the answer may overtake the receipt.
@@ -348,7 +348,7 @@ class Twin(TwinMemory):
         gossip_done = passed >= current.closes or current.expected_senders <= find_settled_peers(
             self.mailbox.waiting, current.number
         )
-        cloud_done = passed >= current.cloud_deadline or current.has_all_answers
+        cloud_done = passed >= current.cloud_deadline or bool(current.cloud_answers)
         if gossip_done and cloud_done:
             self.behaviour.start_merge()
             self.exchange.aggregate(t)

@@ -40,7 +40,6 @@ from p2pftl.world.topology import Topology
 
 LOST_IN_CRASH = (
     "seq",
-    "chosen_cloud_model",
     "last_merged",
     "current_round",
     "recent_teachers",
@@ -74,7 +73,7 @@ class TwinMemory:
         self.recent_teachers: list[WeightedUpdate] = []  # the next training distils from them
         self.memory: OptimizerState | None = None
         self.drift = Drift((), EMPTY_VECTOR) if settings.corrected else None
-        self.incarnation, self.completed, self.seq, self.chosen_cloud_model = 1, 0, 0, -1
+        self.incarnation, self.completed, self.seq = 1, 0, 0
         self.last_merged: dict[str, int] = {}
         self.current_round: RoundState | None = None
         self.started_training: StartedTraining | None = None

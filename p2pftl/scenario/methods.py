@@ -87,7 +87,6 @@ METHODS = {
     "fedadam": _no_gossip("FedAvg with Adam on the server (Reddi 2021)", "fedadam"),
     "fed3r": _no_gossip("ridge regression head (Fani 2024)", "fedavg", knowledge="fed3r"),
     "clustered": _no_gossip("clustered federated learning (Sattler 2020)", "clustered"),
-    "ifca": _no_gossip("each twin picks one of k server models (Ghosh 2020)", "ifca"),
     "universal": _no_gossip("a server fuses encoders by distillation", "universal"),
     "braintorrent": _gossip("sample-weighted gossip (Roy 2019)", aggregator="neighbourhood_fedavg"),
     "def_kt": _gossip(

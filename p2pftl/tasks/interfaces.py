@@ -48,7 +48,6 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
     "training.loss=balanced": _FOR_CLASSIFIERS,
     "training.own_prior": _FOR_CLASSIFIERS,
     "data.permuted_labels": _FOR_CLASSIFIERS,
-    "cloud=ifca": "ifca is for classifiers, and the task is another one",
     "cloud=universal": "universal merges universal encoders, and the task is another one",
     "save_predictions=true": _FOR_CLASSIFIERS,
 }

@@ -27,7 +27,6 @@ from p2pftl.strategies.partners import (
 )
 from p2pftl.strategies.server.clustered import ClusteredFL
 from p2pftl.strategies.server.fedavg import FedAvg
-from p2pftl.strategies.server.ifca import IFCA
 from p2pftl.utils.rng import make_generator
 from p2pftl.world import topologies
 from p2pftl.world.incidents import (
@@ -138,7 +137,7 @@ def draw_scenario(seed: int) -> FaultScenario:
         rate=_choose(generator, [0.0, 0.0, 0.1, 0.5]),
         speeds=speeds if generator.random() < 0.5 else {},
         task=GoalTask,
-        coordinator=_choose(generator, [FedAvg(), IFCA(2), ClusteredFL(after=1)]),
+        coordinator=_choose(generator, [FedAvg(), FedAvg(), ClusteredFL(after=1)]),
     )
     deaths = int(generator.integers(1, 7)) if generator.random() < 0.4 else 0
     unrevivable = _choose_some(generator, toy.names, 0.1) if deaths else ()

@@ -27,7 +27,6 @@ from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.codecs import Dense
 from p2pftl.strategies.pace import Synchronous
 from p2pftl.strategies.server.fedavg import FedAvg
-from p2pftl.strategies.server.ifca import IFCA
 from p2pftl.strategies.server.universal import UniversalFusion
 from p2pftl.world.incidents import Outage, Partition
 from p2pftl.world.links import Link
@@ -95,6 +94,7 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
         ("upload", {"values": -1.0}, "E424"),
         ("answer", {"last_merged": 7}, "E423"),
         ("answer", {"model": 1}, "E425"),
+        ("answer", {"models": 2}, "E425"),
         ("answer", {"kind": "update"}, "E421"),
     ],
 )
@@ -273,7 +273,7 @@ def test_scores_that_overflow_are_unknown_and_end_no_run(loss: Any, tmp_path: Pa
         def score(self, *arguments: Any, **options: Any) -> Any:
             return {"loss": loss, "accuracy": np.inf}
 
-    run = replace(four(cloud=WITH_CLOUD), coordinator=IFCA(2), task=Overflows)
+    run = replace(four(cloud=WITH_CLOUD), task=Overflows)
     outcome = play(run, tmp_path)
     assert list_trainings(outcome, "ct-01") == [0, 1, 2]
     assert {value for one in outcome.of(events.Scored) for value in one.metrics.values()} == {None}

@@ -26,7 +26,6 @@ from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import AllNeighbours, NoPartners
 from p2pftl.strategies.server.clustered import ClusteredFL
 from p2pftl.strategies.server.fedavg import FedAvg
-from p2pftl.strategies.server.ifca import IFCA
 from p2pftl.world.incidents import Crash, CutLink, Outage
 from p2pftl.world.links import Link
 from p2pftl.world.topologies import Ring
@@ -40,8 +39,6 @@ OURS: tuple[Coordinator, ...] = (
     FedAvg(),
     ClusteredFL(after=0),
     ClusteredFL(after=0, linkage="single", gamma=0.0),
-    IFCA(),
-    IFCA(k=3),
 )
 # fuses universal encoders and takes no other layout: tests/runner/end_to_end/test_universal.py
 ENCODERS = "universal"
@@ -103,11 +100,10 @@ def test_every_uploader_gets_the_tensors_it_sent_whatever_the_order_and_nothing_
         reply, again = (policy.aggregate(order, FLAT, memory) for order in (given_, shuffled))
         assert reply.models.keys() == given_.keys()
         for name, upload in given_.items():
-            assert len(reply.models[name]) == len(again.models[name]) >= 1
-            for part, other in zip(reply.models[name], again.models[name], strict=True):
-                assert (part.dtype, part.shape) == (np.float32, upload.values.shape)
-                assert np.isfinite(part).all()
-                assert part.tobytes() == other.tobytes()
+            part = reply.models[name]
+            assert (part.dtype, part.shape) == (np.float32, upload.values.shape)
+            assert np.isfinite(part).all()
+            assert part.tobytes() == again.models[name].tobytes()
         assert before == (
             {name: upload.values.tobytes() for name, upload in given_.items()},
             CloudState(0, {}, memory).to_bytes(),
@@ -129,9 +125,7 @@ def test_a_memory_that_was_saved_and_restored_gives_the_same_answer(
     reply, revived = (policy.aggregate(then, FLAT, known) for known in (memory, saved))
     assert reply.groups == revived.groups
     for name in then:
-        assert [part.tobytes() for part in reply.models[name]] == [
-            part.tobytes() for part in revived.models[name]
-        ]
+        assert reply.models[name].tobytes() == revived.models[name].tobytes()
 
 
 @every
@@ -142,7 +136,7 @@ def test_equal_models_stay_equal_and_one_twin_keeps_its_own(policy: Coordinator)
     }
     for chosen in (same, {"b": same["b"]}):
         offers = policy.aggregate(chosen, FLAT, {}).models
-        assert all((offer == part).all() for some in offers.values() for offer in some)
+        assert all((offer == part).all() for offer in offers.values())
 
 
 @calm
@@ -167,7 +161,7 @@ def test_fedavg_is_the_mean_weighted_by_samples_over_those_that_sent_the_tensor(
     answers = FedAvg().aggregate(given_, FLAT, {}).models
     for name, upload in given_.items():
         expected = np.concatenate([mean[start:stop] for start, stop in upload.ranges])
-        assert np.allclose(answers[name][0], expected, rtol=1e-6, atol=1e-6)
+        assert np.allclose(answers[name], expected, rtol=1e-6, atol=1e-6)
 
 
 # ---------------------------------------------------------------------- in a run

@@ -250,7 +250,7 @@ def test_lies_that_a_twin_distils_from_put_the_result_in_doubt(tmp_path: Path) -
 
 
 def test_inverted_models_do_not_pass_a_cloud_with_clusters(tmp_path: Path) -> None:
-    settings = {"cloud": "ifca", "transfer": "fedper", "rounds": 2}
+    settings = {"cloud": "clustered", "transfer": "fedper", "rounds": 2}
     attacks = [{"use": "sign_flip", "twins": ["ct-01"]}]
     summary = run_attack(tmp_path / "run", attacks=attacks, **settings).summary
     (refusal,) = summary["refusals"]

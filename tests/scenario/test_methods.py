@@ -123,7 +123,9 @@ def test_a_switch_keeps_shared_conditions_and_drops_those_of_the_former_method(
         assert (get_policy_name(each.transfer), get_policy_name(each.knowledge)) == ("head", "lda")
 
 
-@pytest.mark.parametrize("setting", ["partners=all", "method=local", "cloud=ifca", "pooled=true"])
+@pytest.mark.parametrize(
+    "setting", ["partners=all", "method=local", "cloud=clustered", "pooled=true"]
+)
 def test_no_setting_makes_a_row_another_method_than_its_name(tmp_path: Path, setting: str) -> None:
     file = write(tmp_path, variants={"fedprox": {"method": "fedprox"}})
     rows = [*load_methods(file, [setting], "gossip,fedavg"), load_variants(file, [setting])[-1]]

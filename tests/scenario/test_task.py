@@ -48,7 +48,6 @@ def test_a_source_task_of_another_width_is_refused(tmp_path: Path, refusal: Refu
         ({**SEGMENTATION, "knowledge": "fed3r"}, "fed3r shares parameters"),
         ({**SEGMENTATION, "metrics": "[calibration_error]"}, "for classifiers"),
         ({**SEGMENTATION, "compute": "{precision: bf16}"}, "for classifiers"),
-        ({**SEGMENTATION, "cloud": "ifca"}, "ifca is for classifiers"),
         ({**SEGMENTATION, "training": "{shift: 4}"}, "random places"),
     ],
 )

@@ -128,10 +128,10 @@ def test_one_byzantine_upload_does_not_ruin_the_cloud(name: str) -> None:
     rows = np.random.default_rng(1).standard_normal((6, LAYOUT.size)).astype(np.float32)
     uploads = {f"t{k}": Upload(row, ((0, LAYOUT.size),), 10) for k, row in enumerate(rows)}
     uploads["t0"] = replace(uploads["t0"], values=rows[0] + 1e6, samples=10**9)
-    assert abs(FedAvg().aggregate(uploads, LAYOUT, {}).models["t1"][0]).min() > 1e5
+    assert abs(FedAvg().aggregate(uploads, LAYOUT, {}).models["t1"]).min() > 1e5
     cloud = RobustCloud(make_rule(name, 1))
     reply = cloud.aggregate(uploads, LAYOUT, {})
-    assert abs(reply.models["t1"][0]).max() <= abs(rows).max()
+    assert abs(reply.models["t1"]).max() <= abs(rows).max()
     assert reply.metrics is not None
     assert reply.metrics["weight_t0"] < 1e-5
     uploads["t0"] = Upload(rows[0, :1], ((0, 1),), 10)

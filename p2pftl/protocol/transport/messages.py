@@ -118,9 +118,8 @@ class MessageHeader:
             ranges, no payload and quality 0, so that no twin waits for it; such an upload only asks
             for the cloud's answer.
         sha256: SHA-256 of the payload
-        model: in an answer, the index of this model among `models`; in an upload, the index of the
-            model that the twin chose last, -1 for none
-        models: in an answer, the number of models that the twin may choose from
+        model: always 0
+        models: always 1
     """
 
     run: str

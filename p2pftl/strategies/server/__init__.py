@@ -1,4 +1,4 @@
-"""Server strategies of the cloud: FedAvg, FedAvgM, FedAdam, clustered FL, IFCA and others.
+"""Server strategies of the cloud: FedAvg, FedAvgM, FedAdam, clustered FL and others.
 
 May import the rest of `strategies` and the packages below it.
 """

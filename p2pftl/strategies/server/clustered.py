@@ -82,11 +82,10 @@ class ClusteredFL:
             may_split = tree.rounds >= self.after and len(names) > 2
             if may_split and self._should_split(cluster_updates, tree.largest_norm):
                 self._split_cluster(tree, cluster, cluster_updates)
-        models: dict[str, tuple[Vector, ...]] = {}
+        models: dict[str, Vector] = {}
         for cluster, names in tree.assign_twins(updates).items():
             members = {name: uploads[name] for name in names}
-            for name, values in tree.update_model(cluster, members, layout).items():
-                models[name] = (values,)
+            models |= tree.update_model(cluster, members, layout)
         tree.rounds += 1
         groups = tree.groups()
         figures["clusters"] = float(len(groups))

@@ -26,7 +26,7 @@ class FedAvg:
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
     ) -> CoordinatorReply:
         mean = average_uploads(uploads, layout)
-        models = {name: (gather_ranges(mean, upload.ranges),) for name, upload in uploads.items()}
+        models = {name: gather_ranges(mean, upload.ranges) for name, upload in uploads.items()}
         return CoordinatorReply(models, memory)
 
 

@@ -101,6 +101,6 @@ def take_server_step(
     else:
         moments = tuple(np.full(layout.size, first) for first in first_moments)
     return CoordinatorReply(
-        {name: (gather_ranges(mean, upload.ranges),) for name, upload in uploads.items()},
+        {name: gather_ranges(mean, upload.ranges) for name, upload in uploads.items()},
         {"model": mean, "moments": [moment.astype(np.float32) for moment in moments]},
     )

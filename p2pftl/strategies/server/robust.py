@@ -55,4 +55,4 @@ class RobustCloud:
             return CoordinatorReply({}, memory)
         merged, shares = rule.combine([uploads[name].values for name in names])
         figures = {f"weight_{name}": float(part) for name, part in zip(names, shares, strict=True)}
-        return CoordinatorReply(dict.fromkeys(names, (merged,)), memory, metrics=figures)
+        return CoordinatorReply(dict.fromkeys(names, merged), memory, metrics=figures)

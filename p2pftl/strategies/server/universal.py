@@ -131,7 +131,7 @@ class UniversalFusion(Masking, Fusion):
         )
         encoder = fused[: model.encoder_length]
         return CoordinatorReply(
-            {name: (gather_ranges(encoder, uploads[name].ranges),) for name in names},
+            {name: gather_ranges(encoder, uploads[name].ranges) for name in names},
             {"model": fused, "stage": stage + 1},
             metrics={"stage": stage + 1.0, "images": float(len(self.samples))},
         )

@@ -102,7 +102,6 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
         ("compute={device: cuda}", "on the CPU"),
         ("model={backbone: resnet18}", "its own backbone"),
         ("knowledge={use: mutual}", "common classes"),
-        ("cloud={use: ifca}", "for classifiers"),
         ("training={views: 2}", "shifts"),
     ],
 )

@@ -74,7 +74,6 @@ CASES: dict[str, dict[str, Any]] = {
     **{name: {"knowledge": name} for name in ("mutual", "distil", "scaffold")},
     "lda": {"knowledge": "lda", "transfer": "head"},
     "fed3r": {"knowledge": "fed3r", "transfer": "head"},
-    "ifca": {"cloud": "ifca", "partners": "none"},
     "multilabel": MULTILABEL,
     "multilabel-head": MULTILABEL | {"transfer": "head"},
     "multilabel-dp-sgd": MULTILABEL | PRIVATE,

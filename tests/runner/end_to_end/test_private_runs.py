@@ -13,12 +13,11 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.errors import P2pftlError
-from p2pftl.events import CloudMerged, PrivacySpent, TrainingFinished
+from p2pftl.events import PrivacySpent, TrainingFinished
 from p2pftl.learning.privacy import dp_sgd
 from p2pftl.learning.privacy.accounting import compute_epsilon
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.strategies.server.ifca import IFCA
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.private_data import write_private_scenario
 from tests.runs import ROOT, Ran, here, write_scenario
@@ -125,7 +124,6 @@ VALUES = {"use": "synthetic_slices", "targets": ["affected_lung"]}
         ({"training": {"loss": "balanced"}}, "E165", "classes"),
         ({"task": "regression", "data": VALUES}, "E165", "task.mean and task.deviation"),
         ({"stop": {"metric": "loss", "patience": 2}}, "E165", "run ends"),
-        ({"cloud": "ifca"}, "E165", "chooses the model"),
         ({"device": {}}, "E165", "device: null"),
         ({"arrivals": {}}, "E165", "arrivals: null"),
     ],
@@ -144,16 +142,6 @@ def test_a_task_with_local_training_of_its_own_is_refused(
     monkeypatch.setattr(ClassificationTask, "train_locally", lambda *_: None)
     ran = run(tmp_path)
     assert (ran.code, ran.err[:4]) == (2, "E166")
-
-
-def test_patients_never_choose_among_the_models_of_a_cloud(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(IFCA, "find_conflicts", lambda *_: ())  # a malicious cloud
-    splits, score = set(), ClassificationTask.score
-    monkeypatch.setattr(ClassificationTask, "score", lambda *a: splits.add(a[2]) or score(*a))
-    assert run(tmp_path, cloud="ifca", partners="none", rounds=2).of(CloudMerged)
-    assert splits == {"validation", "test"}
 
 
 SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}

@@ -83,7 +83,7 @@ def make_run(policy: Any = topologies.Ring(8), **options: Any) -> Toy:
 def average_starts(names: Iterable[str]) -> Vector:
     """Return the cloud's mean of the initial models."""
     tasks, whole = [Unequal(name) for name in names], ((0, LAYOUT.size),)
-    uploads = {t.name: Upload(t.initial_parameters(), whole, t.samples, 0) for t in tasks}
+    uploads = {t.name: Upload(t.initial_parameters(), whole, t.samples) for t in tasks}
     return average_uploads(uploads, LAYOUT)
 
 

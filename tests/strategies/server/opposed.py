@@ -97,12 +97,8 @@ def rounds(
     count: int,
     absent: dict[int, set[str]] | None = None,
 ) -> tuple[CoordinatorReply, dict[str, Vector]]:
-    """Train and answer `count` times, without a network.
-
-    Each twin takes the model that explains its own points best.
-    """
+    """Train and answer `count` times, without a network."""
     models = {name: task.initial_parameters() for name, task in tasks.items()}
-    chosen = dict.fromkeys(tasks, -1)
     memory: CoordinatorMemory = {}
     for round in range(count):
         here = sorted(set(tasks) - (absent or {}).get(round, set()))
@@ -110,13 +106,9 @@ def rounds(
             name: tasks[name].train_locally(models[name], round, None, None).vector for name in here
         }
         uploads = {
-            name: Upload(trained[name], ((0, LINE.size),), tasks[name].samples, chosen[name])
-            for name in here
+            name: Upload(trained[name], ((0, LINE.size),), tasks[name].samples) for name in here
         }
         reply = coordinator.aggregate(uploads, LINE, memory)
         memory = reply.memory
-        for name, offers in reply.models.items():
-            losses = [tasks[name].loss(offer) for offer in offers]
-            chosen[name] = losses.index(min(losses))
-            models[name] = offers[chosen[name]]
+        models.update(reply.models)
     return reply, models

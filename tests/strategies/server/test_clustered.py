@@ -177,7 +177,7 @@ def test_a_twin_that_missed_answers_moves_its_cluster_by_what_it_learnt_only() -
     memory = policy.aggregate({"a": flat(1.0), "b": flat(1.0)}, LINE, {}).memory
     memory = policy.aggregate({"a": flat(5.0)}, LINE, memory).memory
     reply = policy.aggregate({"a": flat(6.0), "b": flat(3.0)}, LINE, memory)
-    assert (reply.models["b"][0] == 5 + ((6 - 5) + (3 - 1)) / 2).all()
+    assert (reply.models["b"] == 5 + ((6 - 5) + (3 - 1)) / 2).all()
 
 
 # ---------------------------------------------------------------------- in a run

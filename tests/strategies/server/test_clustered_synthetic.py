@@ -17,7 +17,6 @@ from p2pftl.params import Vector, gather_ranges, scatter_ranges
 from p2pftl.protocol.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
 from p2pftl.strategies.server.clustered import ClusteredFL
 from p2pftl.strategies.server.fedavg import FedAvg
-from p2pftl.strategies.server.ifca import IFCA
 from p2pftl.synthetic.sources.thorax import SyntheticCT
 from tests.learning.classifiers import fit_model, score_model
 
@@ -99,13 +98,10 @@ def learnt(
     rounds: int = 15,
 ) -> tuple[tuple[tuple[str, ...], ...], list[float]]:
     """Return the groups, and each twin's accuracy on its own slices."""
-    models, chosen = dict.fromkeys(NAMES, start), dict.fromkeys(NAMES, -1)
+    models = dict.fromkeys(NAMES, start)
     memory: CoordinatorMemory = {}
     lesson = Head().plan(0, model.layout)
     ranges = model.layout.ranges(lesson.shared)
-
-    def loss(name: str, vector: Vector) -> float:
-        return score_model(model, vector, cohorts[name], 2)["loss"] or 0.0
 
     for round in range(rounds):
         uploads = {}
@@ -122,19 +118,11 @@ def learnt(
                 twin=name,
                 round=round,
             )
-            uploads[name] = Upload(
-                gather_ranges(done.vector, ranges), ranges, len(cohorts[name]), chosen[name]
-            )
+            uploads[name] = Upload(gather_ranges(done.vector, ranges), ranges, len(cohorts[name]))
         reply = policy.aggregate(uploads, model.layout, memory)
         memory = reply.memory
-        for name, parts in reply.models.items():
-            offers = [scatter_ranges(models[name], ranges, part) for part in parts]
-            chosen[name] = (
-                min(range(len(offers)), key=lambda k: loss(name, offers[k]))
-                if len(offers) > 1
-                else 0
-            )
-            models[name] = offers[chosen[name]]
+        for name, part in reply.models.items():
+            models[name] = scatter_ranges(models[name], ranges, part)
     return reply.groups, [
         score_model(model, models[name], cohorts[name], 2)["accuracy"] or 0.0 for name in NAMES
     ]
@@ -147,7 +135,6 @@ def learnt(
         ClusteredFL(after=3),
         ClusteredFL(after=3, linkage="single"),
         ClusteredFL(after=3, gamma=0.0),
-        IFCA(k=2),
     ],
     ids=repr,
 )

@@ -40,7 +40,7 @@ def test_a_cloud_finds_the_lda_head_of_all_images_in_one_place() -> None:
         )
         for name, rows in parts.items()
     }
-    (answer,) = FedAvg().aggregate(uploads, LAYOUT, {}).models["a"]
+    answer = FedAvg().aggregate(uploads, LAYOUT, {}).models["a"]
     pooled = compute_class_statistics(embeddings, labels, CLASSES)
     for found, expected in zip(
         fit_linear_discriminant(answer[2:], CLASSES, 0.1),

@@ -26,7 +26,7 @@ def answers(
         uploads = {name: Upload(moved, ((0, 4),), count) for name, count in SAMPLES.items()}
         reply = policy.aggregate(uploads, LAYOUT, memory)
         memory: CoordinatorMemory = reply.memory
-        (model,) = reply.models["a"]
+        model = reply.models["a"]
         found.append(model)
     return found
 
