@@ -31,7 +31,6 @@ from benchmarks.workload import Workload, scenario, write_noise
 FROZEN = {
     "model": {"backbone": "squeezenet1_1_linear"},
     "transfer": {"use": "head"},
-    "partners": {"use": "epidemic", "s": 2},
     "evaluate": {"every": 5},
     "checkpoint": {"every": 10},
 }
@@ -66,10 +65,8 @@ def measure_point(series: str, twins: int, rounds: int, folder: Path) -> dict[st
 
 
 def _frozen(twins: int) -> dict[str, Any]:
-    """Epidemic gossip: every twin sends to two others, drawn anew each round among eight
-    neighbours, or all of a small federation.
-    """
-    return {**FROZEN, "topology": {"use": "regular", "k": min(8, twins - 1), "twins": twins}}
+    """Epidemic gossip: every twin sends to two others, drawn anew each round."""
+    return {**FROZEN, "topology": {"use": "epidemic", "s": min(2, twins - 1), "twins": twins}}
 
 
 def measure_head(series: str, twins: int, folder: Path, executor: str) -> dict[str, Any]:

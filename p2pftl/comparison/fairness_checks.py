@@ -40,7 +40,7 @@ class FairnessConditions:
         budget: epochs or steps per round, and batch size
         settings: settings that help any method, by key: those of the task that do not change the
             first parameters, the loss, and what adapts a common model to a twin's own patients
-        closed_form_head: whether the head is closed-form (LDA or Fed3R)
+        closed_form_head: whether the head is closed-form (LDA)
         links: digest of the links between twins, and to the cloud
     """
 
@@ -141,7 +141,7 @@ def describe_differences(conditions: FairnessConditions, baseline: FairnessCondi
         differences.append(f"has {conditions.budget} instead of {baseline.budget}")
     if conditions.closed_form_head != baseline.closed_form_head:
         has = "has a" if conditions.closed_form_head else "has no"
-        differences.append(f"{has} closed-form head (knowledge: lda or fed3r)")
+        differences.append(f"{has} closed-form head (knowledge: lda)")
     if conditions.links != baseline.links:
         differences.append("has other links")
     differences += [

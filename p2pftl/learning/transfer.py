@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol, final
 
-from annotated_types import Ge, Interval, Le
+from annotated_types import Ge, Le
 
 from p2pftl import codes
 from p2pftl.errors import ScenarioError
@@ -208,27 +208,6 @@ class FedPer(Transfer):
 
 
 @dataclass(frozen=True)
-class FedRep(Transfer):
-    """Train the private head with the body frozen, then the shared body with the head frozen.
-
-    See Collins et al. 2021.
-
-    Attributes:
-        head_epochs: epochs for the head, with the body frozen
-        body_epochs: epochs for the body, with the head frozen
-    """
-
-    head_epochs: Annotated[int, Interval(ge=1, le=10_000)] = 1
-    body_epochs: Annotated[int, Interval(ge=1, le=10_000)] = 1
-
-    def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
-        _check_has_body(layout)
-        head = layout.names_in_groups(layout.depth - 1)
-        body = layout.names_in_groups(0, layout.depth - 2)
-        return TrainingPlan((Phase(head, self.head_epochs), Phase(body, self.body_epochs)), body)
-
-
-@dataclass(frozen=True)
 class FedBN(Transfer):
     """Train all parameters, but keep those of BatchNorm private, statistics too (Li et al. 2021).
 
@@ -240,30 +219,6 @@ class FedBN(Transfer):
             name for name, kind in zip(layout.names, layout.kinds, strict=True) if kind == "weight"
         )
         return TrainingPlan((Phase(layout.names),), shared)
-
-
-@dataclass(frozen=True)
-class FixBN(Transfer):
-    """Train and share all parameters; from round `after` on the statistics of BatchNorm are fixed.
-
-    They are then used in training too. A twin with many images of one class has batch statistics
-    that differ from those of the test images, and gradients through them pull the twins apart
-    (Zhong, Chen, Chao 2024, FixBN: statistics are averaged for half of the rounds, then fixed). For
-    a pretrained model `after: 0` is the usual frozen BatchNorm of fine-tuning.
-
-    Attributes:
-        after: first round in which the statistics of BatchNorm are fixed
-    """
-
-    after: Annotated[int, Ge(0)] = 0
-    fixed: ClassVar[bool] = False
-
-    def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
-        trained = layout.names
-        if round >= self.after:
-            kinds = zip(layout.names, layout.kinds, strict=True)
-            trained = tuple(name for name, kind in kinds if kind != "statistic")
-        return TrainingPlan((Phase(trained),), trained)
 
 
 @dataclass(frozen=True)

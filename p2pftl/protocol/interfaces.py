@@ -76,7 +76,6 @@ class Aggregator(Protocol):
         requires_every_update: True if every update must be merged whatever its age, or mass is lost
             (push-sum)
         merges: False if the own parameters never change
-        reweighs: True if it weighs updates by samples, besides the mixing weights
         zero_initialized: names of state arrays that hold a step and no parameters, as a momentum
             does: their elements start from 0 where they are shared for the first time
         linear: True if `merge` returns the sum of the received vectors times the returned weights,
@@ -88,7 +87,6 @@ class Aggregator(Protocol):
 
     requires_every_update: ClassVar[bool] = False
     merges: ClassVar[bool] = True
-    reweighs: ClassVar[bool] = False
     zero_initialized: ClassVar[frozenset[str]] = frozenset()
     linear: ClassVar[bool] = False
     is_mean: ClassVar[bool] = False

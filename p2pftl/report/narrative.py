@@ -357,5 +357,4 @@ _PARTNER_PHRASES = {
     "all": "all neighbours",
     "random": "neighbours drawn anew each round",
     "none": "nobody",
-    "epidemic": "partners drawn anew from all twins each round",
 }

@@ -22,7 +22,6 @@ DEFINING_KEYS = (*POLICY_KEYS, "pooled")
 _GOSSIP_ONLY_KEYS = ("exchange", "aggregator", "secure_aggregation")
 _SHARED_TRAINING_KEYS = ("optimizer", "reset_optimizer", "steps", "loss")
 _CLOUD_LINK_KEYS = ("wait", "deadline", "links")
-_CLOSED_FORM_HEADS = ("lda", "fed3r")
 
 
 @dataclass(frozen=True)
@@ -85,10 +84,8 @@ METHODS = {
     ),
     "fedavgm": _no_gossip("FedAvg with server momentum (Hsu 2019)", "fedavgm"),
     "fedadam": _no_gossip("FedAvg with Adam on the server (Reddi 2021)", "fedadam"),
-    "fed3r": _no_gossip("ridge regression head (Fani 2024)", "fedavg", knowledge="fed3r"),
     "clustered": _no_gossip("clustered federated learning (Sattler 2020)", "clustered"),
     "universal": _no_gossip("a server fuses encoders by distillation", "universal"),
-    "braintorrent": _gossip("sample-weighted gossip (Roy 2019)", aggregator="neighbourhood_fedavg"),
     "def_kt": _gossip(
         "mutual learning in pairs (Li 2021)",
         partners="pairs",
@@ -279,7 +276,7 @@ def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyP
         dropped |= set(_GOSSIP_ONLY_KEYS)
         if not exchanges and old.conditions:  # its exchange also calibrates the head
             dropped.remove("exchange")
-        if exchanges and _get_name(values.get("knowledge")) not in _CLOSED_FORM_HEADS:
+        if exchanges and _get_name(values.get("knowledge")) != "lda":
             dropped.add("knowledge")
     if old.keys["partners"] == new.keys["partners"] == "all":
         dropped.discard("partners")
@@ -292,7 +289,7 @@ def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyP
         yield ("training", "optimizer_args")
     cloud = values.get("cloud")
     if new.keys["cloud"] is not None and isinstance(cloud, dict):
-        # A hybrid uploads seldom because it also gossips; SCAFFOLD and Fed3R need every round.
+        # A hybrid uploads seldom because it also gossips; SCAFFOLD needs every round.
         keeps_period = not (old.gossips or new.gossips or "knowledge" in new.keys)
         kept = (*_CLOUD_LINK_KEYS, "every") if keeps_period else _CLOUD_LINK_KEYS
         yield from (("cloud", key) for key in cloud if key not in kept)

@@ -21,7 +21,7 @@ from p2pftl.data.previews import write_preview
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.errors import ScenarioError
-from p2pftl.learning.distillation.extension import extend_transfer, has_extra_parameters
+from p2pftl.learning.distillation.extension import extend_transfer
 from p2pftl.params import ParameterLayout
 from p2pftl.plugins.policy_files import PolicyFile
 from p2pftl.protocol.cloud import Cloud
@@ -120,11 +120,7 @@ class ParticipantFactory:
         """Return whether the cloud's model is complete, and all twins have one test."""
         if self.own_classes or self.scenario.data.permuted_labels or not self.shards:
             return False
-        knowledge = self.settings.knowledge
-        if has_extra_parameters(knowledge) and knowledge.untrained_rounds:
-            # After these rounds the cloud's class statistics are out of date.
-            return not self.settings.has_exchange(knowledge.untrained_rounds)
-        transfer = extend_transfer(self.scenario.transfer, knowledge)
+        transfer = extend_transfer(self.scenario.transfer, self.settings.knowledge)
         plans = [transfer.plan(r, self.layout) for r in range(self.settings.rounds)]
         return all(
             {name for phase in plan.phases if phase.epochs != 0 for name in phase.trained}

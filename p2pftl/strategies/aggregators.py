@@ -1,4 +1,4 @@
-"""Gossip aggregators: D-PSGD, neighbourhood FedAvg and push-sum.
+"""Gossip aggregators: D-PSGD and push-sum.
 
 Common to all: fold in order of sender, accumulate in float64, round once; arrival order changes no
 bit.
@@ -35,40 +35,6 @@ class WeightedMean(Aggregator):
             reference=own.vector,
         )
         return replace(own, vector=vector), weights
-
-
-@dataclass(frozen=True)
-class NeighbourhoodFedAvg(Aggregator):
-    """Decentralised FedAvg: average the own and received models, weighted by training samples.
-
-    x_i <- sum_k n_k x_k / sum_k n_k over own and received models, n the training samples. Of each
-    sender only versions newer than those merged already count; a twin keeps the number of the last
-    one (`v` of BrainTorrent, Roy et al. 2019, whose merge this is). Mixing weights and the discount
-    of old updates play no part. Rows sum to one, columns do not: pure mixing on a fixed graph ends
-    at a mean that weighs twin i by n_i sum_{k in N[i]} n_k, not by n_i, except where the graph is
-    complete.
-    """
-
-    is_mean: ClassVar[bool] = True
-    linear: ClassVar[bool] = True
-    reweighs: ClassVar[bool] = True
-
-    def merge(
-        self, own: SharedModel, updates: Sequence[WeightedUpdate]
-    ) -> tuple[SharedModel, dict[str, float]]:
-        fresh = [
-            update
-            for update in _sort_by_sender(updates)
-            if update.round > float(own.state.get(update.sender, -1))
-        ]
-        copies = [own, *(update.model for update in fresh)]
-        vector, weights = _average_models(
-            copies, [max(1, own.samples), *(update.samples for update in fresh)]
-        )
-        versions = {**own.state, **{update.sender: float(update.round) for update in fresh}}
-        return replace(own, vector=vector, state=versions), _sum_weights_by_sender(
-            fresh, weights[1:]
-        )
 
 
 @dataclass(frozen=True)

@@ -56,36 +56,10 @@ class RandomNeighbours:
     def choose(
         self, me: str, neighbours: Sequence[str], everyone: Sequence[str], round: int, seed: int
     ) -> tuple[str, ...]:
-        return _choose_random_neighbours(self.k, me, neighbours, round, seed)
-
-
-@dataclass(frozen=True)
-class Epidemic:
-    """Send to `s` neighbours, drawn uniformly without replacement: EL-Local (de Vos 2023).
-
-    How many updates a twin receives is random.
-
-    Attributes:
-        s: number of neighbours that a twin sends to in a round
-    """
-
-    s: Annotated[int, Ge(1)] = 2
-
-    directed: ClassVar[bool] = True
-
-    def choose(
-        self, me: str, neighbours: Sequence[str], everyone: Sequence[str], round: int, seed: int
-    ) -> tuple[str, ...]:
-        return _choose_random_neighbours(self.s, me, neighbours, round, seed)
-
-
-def _choose_random_neighbours(
-    count: int, me: str, neighbours: Sequence[str], round: int, seed: int
-) -> tuple[str, ...]:
-    if count >= len(neighbours):
-        return tuple(neighbours)
-    positions = _draw_neighbour_positions(count, len(neighbours), me, round, seed)
-    return tuple(neighbours[position] for position in positions)
+        if self.k >= len(neighbours):
+            return tuple(neighbours)
+        positions = _draw_neighbour_positions(self.k, len(neighbours), me, round, seed)
+        return tuple(neighbours[position] for position in positions)
 
 
 @lru_cache(maxsize=CACHED_DRAWS)

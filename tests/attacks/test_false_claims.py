@@ -18,11 +18,12 @@ from p2pftl.protocol.settings import CloudSettings
 from p2pftl.protocol.transport.messages import MessageHeader
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from p2pftl.strategies.aggregators import NeighbourhoodFedAvg, PushSum
+from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.strategies.server.robust import RobustCloud
 from tests.attacks.test_attacker import ATTACKER, HONEST, make_run
 from tests.protocol.security.test_update_filter import ALL, LAYOUT, OWN
+from tests.strategies.own_policies import SampleWeighted
 from tests.toys import Outcome, Pull, play, toy
 
 
@@ -44,7 +45,7 @@ def has_attacker_won(outcome: Outcome) -> bool:
 @pytest.mark.parametrize(
     ("exchange", "receivers"),
     [
-        ({"aggregator": NeighbourhoodFedAvg()}, set(HONEST)),
+        ({"aggregator": SampleWeighted()}, set(HONEST)),
         ({"cloud": CloudSettings(1, 9.0, 5.0), "partners": NoPartners()}, {"cloud"}),
     ],
     ids=["gossip", "cloud"],

@@ -41,7 +41,7 @@ def at(folder: Path, *changes: str) -> FairnessConditions:
         ["cloud={use: fedavg, every: 1}"],
         ["topology.use=complete"],
         ["transfer={use: fedprox, mu: 0.1}"],
-        ["aggregator=neighbourhood_fedavg"],
+        ["aggregator=push_sum"],
         ["training.lr=0.2"],
         ["twins={ct-01: {speed: 0.1}}"],
     ],
@@ -66,11 +66,7 @@ def test_methods_that_differ_in_exchange_alone_stand_on_the_same_footing(
         (["links.loss=0.2"], ["has other links"]),
         (
             ["knowledge=lda", "transfer=head"],
-            ["has a closed-form head (knowledge: lda or fed3r)"],
-        ),
-        (
-            ["knowledge=fed3r"],
-            ["has a closed-form head (knowledge: lda or fed3r)"],
+            ["has a closed-form head (knowledge: lda)"],
         ),
         (["fine_tune=1"], ["has fine_tune 1 instead of 0"]),
         (["training.own_prior=true"], ["has training.own_prior True instead of False"]),

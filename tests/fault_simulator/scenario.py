@@ -13,7 +13,7 @@ from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import CLASSIFICATION_METRICS, Recipe
 from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
 from p2pftl.scenario.sections import StopSection
-from p2pftl.strategies.aggregators import NeighbourhoodFedAvg, PushSum, WeightedMean
+from p2pftl.strategies.aggregators import PushSum, WeightedMean
 from p2pftl.strategies.codecs import Dense, Half, Int8
 from p2pftl.strategies.exchanges.tree import SpanningTree
 from p2pftl.strategies.mixing import Metropolis, Uniform
@@ -21,7 +21,6 @@ from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import (
     AllNeighbours,
     DisjointPairs,
-    Epidemic,
     NoPartners,
     RandomNeighbours,
 )
@@ -45,6 +44,7 @@ from p2pftl.world.timeline import check_incidents
 from p2pftl.world.topology import CLOUD, Topology
 from p2pftl.world.world import World
 from tests.fault_simulator.task import GoalTask, UnequalTask
+from tests.strategies.own_policies import OneWay
 from tests.toys import Toy
 
 
@@ -192,7 +192,7 @@ def _draw_policies(generator: np.random.Generator) -> Mapping[str, Any]:
     """Return policies that a scenario file may combine."""
     aggregator = _choose(
         generator,
-        [WeightedMean(), WeightedMean(), NeighbourhoodFedAvg()] + 2 * [PushSum()],
+        3 * [WeightedMean()] + 2 * [PushSum()],
     )
     codecs: list[Any] = [Dense(), Dense(), Half(), Int8(8)]
     deadline, staleness, power = generator.uniform(0.05, 8), generator.integers(4), 0.5
@@ -206,7 +206,7 @@ def _draw_policies(generator: np.random.Generator) -> Mapping[str, Any]:
         "partners": _choose(
             generator,
             3 * [AllNeighbours()]
-            + [NoPartners(), RandomNeighbours(1), RandomNeighbours(2), Epidemic(1), Epidemic(2)]
+            + [NoPartners(), RandomNeighbours(1), RandomNeighbours(2), OneWay(1), OneWay(2)]
             + [DisjointPairs()],
         ),
     }

@@ -20,12 +20,12 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult, count_frozen_groups
-from p2pftl.learning.transfer import FedRep, Full, Head, Transfer
+from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.params import Vector
 from p2pftl.utils.rng import make_generator
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier, fit_model, score_model
-from tests.learning.unfreezing import GradualUnfreezing
+from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
 from tests.runs import keep_fast
 
 prepare_torch()
@@ -114,7 +114,7 @@ def test_kept_features_cannot_be_told_from_the_network_s_own_at_any_depth(
 
 
 @pytest.mark.parametrize(
-    "policy", [Head(), GradualUnfreezing(every=1), FedRep(head_epochs=2)], ids=str
+    "policy", [Head(), GradualUnfreezing(every=1), HeadThenBody(head_epochs=2)], ids=str
 )
 @pytest.mark.parametrize(
     "name", keep_fast(["compact", "squeezenet1_1_linear", "mobilenet_v3_small"], "compact")

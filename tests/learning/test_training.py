@@ -17,12 +17,12 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
-from p2pftl.learning.transfer import FedRep, Full, TrainingPlan, Transfer
+from p2pftl.learning.transfer import Full, TrainingPlan, Transfer
 from p2pftl.params import Vector
 from p2pftl.utils.rng import make_generator
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model, score_model
-from tests.learning.unfreezing import GradualUnfreezing
+from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
 
 prepare_torch()
 COHORT = blobs(20)
@@ -202,7 +202,7 @@ def test_every_image_is_seen_once_and_a_lone_one_does_no_harm(
     "recipe",
     [RECIPE, replace(RECIPE, epochs=3), replace(RECIPE, steps=1), replace(RECIPE, steps=7)],
 )
-@pytest.mark.parametrize("policy", [Full(), FedRep(head_epochs=2)], ids=str)
+@pytest.mark.parametrize("policy", [Full(), HeadThenBody(head_epochs=2)], ids=str)
 @pytest.mark.parametrize("n", [17, 20])
 def test_the_images_seen_are_those_predicted(
     model: FlatModule, start: Vector, recipe: Recipe, policy: Transfer, n: int

@@ -14,8 +14,6 @@ from p2pftl.learning.transfer import (
     FedBN,
     FedPer,
     FedProx,
-    FedRep,
-    FixBN,
     Full,
     # X
     Head,
@@ -26,7 +24,7 @@ from p2pftl.params import ParameterLayout
 from p2pftl.plugins.registry import find_policy, list_policies
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model
-from tests.learning.unfreezing import GradualUnfreezing
+from tests.learning.unfreezing import FrozenStatistics, GradualUnfreezing, HeadThenBody
 
 prepare_torch()
 COHORT = blobs(20)
@@ -36,9 +34,9 @@ POLICIES: tuple[Transfer, ...] = (
     GradualUnfreezing(every=2),
     FedPer(),
     FedPer(layers=2),
-    FedRep(),
+    HeadThenBody(),
     FedBN(),
-    FixBN(after=1),
+    FrozenStatistics(),
     FedProx(mu=0.1),
 )
 PLAIN = ParameterLayout(
@@ -111,15 +109,6 @@ def test_fedper_keeps_the_last_groups() -> None:
     assert FedPer(layers=2).plan(0, PLAIN).phases[0].trained == ("a", "b", "c")
     with pytest.raises(ScenarioError, match="at most 2"):
         FedPer(layers=3).plan(0, PLAIN)
-
-
-def test_fedrep_trains_the_head_then_the_body_and_shares_the_body() -> None:
-    lesson = FedRep(head_epochs=3, body_epochs=2).plan(0, PLAIN)
-    assert [(phase.trained, phase.epochs) for phase in lesson.phases] == [
-        (("c",), 3),
-        (("a", "b"), 2),
-    ]
-    assert lesson.shared == ("a", "b")
 
 
 def test_fedbn_keeps_batch_norm_and_its_statistics(model: FlatModule) -> None:
@@ -201,18 +190,3 @@ def test_every_registered_policy_plans_every_backbone(name: str) -> None:
         assert lesson.shared
         assert set(lesson.shared) <= set(layout.names)
         assert lesson.shared == tuple(n for n in layout.names if n in lesson.shared)
-
-
-def test_fixbn_is_full_at_first_and_then_leaves_the_statistics_as_they_are(
-    model: FlatModule, start: np.ndarray
-) -> None:
-    policy = FixBN(after=2)
-    assert policy.plan(1, model.layout) == Full().plan(1, model.layout)
-    later = fit_once(model, start, policy, round=2)
-    fixed = set(model.layout.names) - set(policy.plan(2, model.layout).shared)
-    assert fixed == model.statistics
-    assert later.vector.tobytes() != fit_once(model, start, Full(), round=2).vector.tobytes()
-    for name, (first, stop) in zip(model.layout.names, model.layout.spans, strict=True):
-        assert (name in model.statistics) == np.array_equal(
-            later.vector[first:stop], start[first:stop]
-        )

@@ -1,4 +1,4 @@
-"""A transfer policy of a user's own, whose trained layers change by round."""
+"""Transfer policies of a user's own, which freeze what no built-in one does."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -18,4 +18,26 @@ class GradualUnfreezing(Transfer):
         head = layout.depth - 1
         first = head - min(head, round // self.every)
         trained = layout.names_in_groups(first)
+        return TrainingPlan((Phase(trained),), trained)
+
+
+@dataclass(frozen=True)
+class HeadThenBody(Transfer):
+    """Train in two phases: the private head, then the shared body."""
+
+    head_epochs: int = 1
+
+    def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
+        head = layout.names_in_groups(layout.depth - 1)
+        body = layout.names_in_groups(0, layout.depth - 2)
+        return TrainingPlan((Phase(head, self.head_epochs), Phase(body, 1)), body)
+
+
+@dataclass(frozen=True)
+class FrozenStatistics(Transfer):
+    """Train and share all but the running statistics of BatchNorm."""
+
+    def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
+        kinds = zip(layout.names, layout.kinds, strict=True)
+        trained = tuple(name for name, kind in kinds if kind != "statistic")
         return TrainingPlan((Phase(trained),), trained)

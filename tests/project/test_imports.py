@@ -40,7 +40,7 @@ def test_a_forbidden_line_is_found(tmp_path: Path, line: str) -> None:
 
 @pytest.mark.parametrize(
     "line",
-    ["isinstance(policy, Other | Fed3R)", "get_policy_name(policy) == 'lda'", "policy == Head()"],
+    ["isinstance(policy, Other | LdaHead)", "get_policy_name(policy) == 'lda'", "policy == Head()"],
 )
 def test_only_the_core_must_not_test_for_one_policy(tmp_path: Path, line: str) -> None:
     for folder in ("runner", "strategies"):

@@ -13,7 +13,6 @@ import pytest
 from p2pftl import events
 from p2pftl.errors import MessageError
 from p2pftl.learning.distillation.class_statistics import (
-    fit_ridge_regression,
     set_head_from_statistics,
 )
 from p2pftl.learning.interfaces import TrainingDiverged
@@ -289,9 +288,13 @@ def test_training_in_the_cloud_that_diverges_does_not_end_the_run(tmp_path: Path
     assert list_trainings(outcome, "ct-01") == [0, 1, 2]
 
 
-@pytest.mark.parametrize("counts", [(0, 1), (1, -1)])
-def test_class_statistics_of_no_real_images_leave_the_head_as_it_is(counts: Any) -> None:
+@pytest.mark.parametrize(
+    "values",
+    [[0, 0, 0, 0, 3, 0, -1, 1, 1], [1e30, 0, 0, 0, 1, 0, 1, 1, 1]],
+    ids=["singular", "overflow"],
+)
+def test_class_statistics_of_no_real_images_leave_the_head_as_it_is(values: list[float]) -> None:
     layout = ParameterLayout(("w", "b"), ((2, 2), (2,)), ("weight", "weight"), (0, 0))
-    model, statistics = np.ones(6, np.float32), np.array([0] * 7 + [*counts], np.float32)
-    head = set_head_from_statistics(model, statistics, layout, 0.1, solve=fit_ridge_regression)
+    model, statistics = np.ones(6, np.float32), np.array(values, np.float32)
+    head = set_head_from_statistics(model, statistics, layout, 0.5)
     assert head is model

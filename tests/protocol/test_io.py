@@ -21,11 +21,11 @@ from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.strategies.partners import Epidemic
 from p2pftl.utils.rng import make_generator
 from p2pftl.world.topologies import Complete
 from p2pftl.world.topology import CLOUD
 from tests.attacks.test_attacker import add_attacks
+from tests.strategies.own_policies import OneWay
 from tests.toys import Outcome, Toy, play, toy
 
 ROUNDS, DEADLINE, LATENCY = 3, 5.0, 0.01
@@ -182,7 +182,7 @@ def test_an_attacker_takes_part_in_secure_sums(attack: Any) -> None:
     ("mode", "options"),
     [
         *((mode, {}) for mode in MODES),
-        ("plain", {"aggregator": PushSum(), "partners": Epidemic(4)}),
+        ("plain", {"aggregator": PushSum(), "partners": OneWay(4)}),
         ("secure", {"secure_aggregation": SecureAggregation(k=4)}),
     ],
     ids=[*MODES, "directed", "too few for a sum"],

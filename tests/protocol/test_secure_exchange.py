@@ -24,14 +24,14 @@ from p2pftl.protocol.transport.messages import MessageHeader, hash_payload, read
 from p2pftl.simulation.event_queue import Envelope, QueueEventKind
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
-from p2pftl.strategies.aggregators import NeighbourhoodFedAvg, WeightedMean
+from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.pace import Synchronous
-from p2pftl.strategies.partners import Epidemic
 from p2pftl.world.incidents import Absences, Crash, Leave, Partition, SlowLink
 from p2pftl.world.links import Link
 from p2pftl.world.topologies import Complete, Exponential, Grid
 from tests.history import check_history
 from tests.simulation.test_resume import play_with_restarts
+from tests.strategies.own_policies import OneWay, SampleWeighted
 from tests.toys import LAYOUT, Poison, Pull, Together, Toy, Wire, conduct, play, toy
 
 FIVE = Complete(twins=5).build(1)
@@ -87,8 +87,8 @@ def tap(run: Toy, wire: Wire, receiver: str) -> list[tuple[MessageHeader, Words]
             "topology": Grid(rows=2, columns=3).build(1),
             "secure_aggregation": SecureAggregation(k=2),
         },
-        {"aggregator": NeighbourhoodFedAvg()},
-        {"partners": Epidemic(4)},
+        {"aggregator": SampleWeighted()},
+        {"partners": OneWay(4)},
         {"incidents": [Leave("ct-05", 0.1)]},
         {"incidents": [Leave("ct-05", 0.1)], "pace": Synchronous(catch_up=False)},
         {"encrypt": True, "fine_tune": 1},

@@ -32,7 +32,6 @@ from p2pftl.strategies.mixing import Metropolis, Uniform
 from p2pftl.strategies.pace import Asynchronous, Synchronous
 from p2pftl.strategies.partners import (
     AllNeighbours,
-    Epidemic,
     NoPartners,
     RandomNeighbours,
 )
@@ -43,6 +42,7 @@ from p2pftl.world.links import Link
 from p2pftl.world.topology import Topology
 from tests.cases import cross
 from tests.history import check_history
+from tests.strategies.own_policies import OneWay
 from tests.toys import (
     LAYOUT,
     Outcome,
@@ -331,7 +331,7 @@ def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
 @cross(
     pace=registered("pace"),
     aggregator=registered("aggregator"),
-    partners={"all": AllNeighbours(), "random": RandomNeighbours(2), "epidemic": Epidemic(2)},
+    partners={"all": AllNeighbours(), "random": RandomNeighbours(2), "one way": OneWay(2)},
 )
 @pytest.mark.slow_after_first
 def test_no_merge_leaves_the_hull_of_the_first_models_however_often_one_peer_sends(
@@ -434,8 +434,8 @@ def mass_and_sum(run: Toy, folder: Path) -> tuple[float, Matrix, Matrix]:
 
 
 DIRECTED = {
-    "epidemic partners": (topologies.Complete(twins=7), Epidemic(2)),
-    "epidemic partners on a star": (topologies.Star(twins=6), Epidemic(1)),
+    "one-way partners": (topologies.Complete(twins=7), OneWay(2)),
+    "one-way partners on a star": (topologies.Star(twins=6), OneWay(1)),
     "one-peer exponential graph": (topologies.OnePeerExponential(twins=7), AllNeighbours()),
     "exponential graph": (topologies.Exponential(twins=7), AllNeighbours()),
     "epidemic graph": (topologies.Epidemic(s=2, twins=8), AllNeighbours()),
@@ -469,10 +469,10 @@ def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs
     "case",
     [
         pytest.param(
-            case, marks=() if case in ("epidemic partners", "undirected star") else pytest.mark.slow
+            case, marks=() if case in ("one-way partners", "undirected star") else pytest.mark.slow
         )
         for case in DIRECTED
-        if case != "epidemic partners on a star"
+        if case != "one-way partners on a star"
     ],
 )
 @pytest.mark.slow_after_first

@@ -314,14 +314,13 @@ FAMILIES: dict[str, dict[str, Any]] = {
         "aggregator": "push_sum",
         "topology": {"use": "one_peer_exponential", "twins": 4},
     },
-    "epidemic": {"partners": {"use": "epidemic", "s": 1}, "mixing": "uniform"},
+    "pairs": {"partners": "pairs", "mixing": "uniform"},
     "asynchronous": {
         "pace": {"use": "asynchronous"},
         "codec": "half",
     },
     "head": {"transfer": "head"},
     "fedper": {"transfer": "fedper"},
-    "fedrep": {"transfer": "fedrep"},
     "fedbn": {"transfer": "fedbn"},
     "fedprox": {
         "transfer": {"use": "fedprox", "mu": 0.1},
@@ -331,7 +330,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize(
-    "family", keep_fast(FAMILIES, "push-sum", "asynchronous", "gradual", "fedrep", "fedprox")
+    "family", keep_fast(FAMILIES, "push-sum", "asynchronous", "gradual", "fedper", "fedprox")
 )
 @pytest.mark.slow_after_first
 def test_every_family_of_policies_runs_to_its_end(

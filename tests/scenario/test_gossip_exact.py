@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import list_unequal_settings
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_method
+from tests.learning import unfreezing
 from tests.runs import here
 from tests.scenario.test_methods import write
 
@@ -97,7 +99,7 @@ TRAINERS: dict[str, dict[str, Any]] = {
     "sgd": {},
     "adam": {"training": {"optimizer": "adam", "steps": 3}},
     "of torch": {"training": {"optimizer": "rmsprop"}},
-    "two phases": {"transfer": "fedrep"},
+    "two phases": {"transfer": "unfreezing:HeadThenBody"},
     "lda": {"knowledge": "lda"},
     "dp-sgd": {"privacy": {"epsilon": 8, "randomness": "seed"}, "transfer": "head"},
     "volumes": {"task": {"use": "segmentation", "dimensions": 3}, "data": VOLUMES},
@@ -109,6 +111,7 @@ TRAINERS: dict[str, dict[str, Any]] = {
 )
 @pytest.mark.slow
 def test_local_training_adds_the_shift(trainer: str, tmp_path: Path, synthetic_cache: Path) -> None:
+    shutil.copy(unfreezing.__file__, tmp_path)
     keys = {"method": "gossip_exact"} | TRAINERS[trainer]
     keys["training"] = keys.get("training", {}) | {"lr": 1e-9, "batch": 2}
     plan = compile_plan(load_scenario(write(tmp_path, **keys))).prepare_data(lambda done, of: None)

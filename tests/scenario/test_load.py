@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from p2pftl.data.scanner import Scanner
 from p2pftl.errors import P2pftlError, ScenarioError
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scenario.load import load_scenario
+from tests.learning import unfreezing
 from tests.scenario.conftest import Refusal, Write, text
 
 EVERYBODY_LEAVES = (
@@ -229,8 +231,11 @@ def test_a_bad_scenario_is_refused_with_code_place_and_hint(
     assert says in str(error)
 
 
-def test_push_sum_is_refused_where_the_shared_layers_change(refusal: Refusal) -> None:
-    error = refusal(aggregator="push_sum", transfer="fixbn")
+def test_push_sum_is_refused_where_the_shared_layers_change(
+    refusal: Refusal, tmp_path: Path
+) -> None:
+    shutil.copy(unfreezing.__file__, tmp_path)
+    error = refusal(aggregator="push_sum", transfer="unfreezing:GradualUnfreezing")
     assert error.code == "E128"
     assert "push_sum" in error.problem
     assert error.where.endswith(":7:11")

@@ -201,7 +201,7 @@ def test_server_methods_share_the_period_or_are_marked(tmp_path: Path) -> None:
 
 
 def test_the_bounds_follow_the_compared_method_not_that_of_the_file(tmp_path: Path) -> None:
-    rows = load_methods(write(tmp_path, method="fed3r"), (), "local,gossip,pooled")
+    rows = load_methods(write(tmp_path, method="scaffold"), (), "local,gossip,pooled")
     assert [(row.bound, row.scenario.knowledge) for row in rows] == [
         ("lower", None),
         ("", None),

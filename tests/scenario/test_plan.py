@@ -102,9 +102,9 @@ PREDICTED: dict[str, dict[str, Any]] = {
     "the head only": {"transfer": "head"},
     "random partners": {"partners": {"use": "random", "k": 1}},
     "one peer": {"topology": {"use": "one_peer_exponential", "twins": 4}},
-    "epidemic": {
+    "pairs": {
         "topology": {"use": "complete", "twins": 4},
-        "partners": {"use": "epidemic", "s": 1},
+        "partners": "pairs",
     },
     "a cloud": {"cloud": {"use": "fedavg", "every": 2, "wait": 30}},
     "no exchange at the end": {"fine_tune": 1, "cloud": {"use": "fedavg", "wait": 30}},

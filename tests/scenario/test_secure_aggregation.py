@@ -60,7 +60,7 @@ def test_an_aggregator_does_not_inherit_being_linear(tmp_path: Path) -> None:
     class Clipped(WeightedMean):
         pass
 
-    scenario = load_scenario(write_scenario(tmp_path, SECURE, knowledge="fed3r", transfer="full"))
+    scenario = load_scenario(write_scenario(tmp_path, SECURE, knowledge="lda", transfer="full"))
     conflicts = find_conflicts(replace(scenario, aggregator=Clipped()), {})
     assert [conflict.path for conflict in conflicts] == ["aggregator"]
 

@@ -19,7 +19,7 @@ RICH = {
     "model": "{backbone: squeezenet1_1, weights: IMAGENET1K_V1}",
     "training": "{optimizer: adam, lr: 1e-5, steps: 7, reset_optimizer: false}",
     "transfer": "{use: fedprox, mu: 0.1}",
-    "aggregator": "neighbourhood_fedavg",
+    "aggregator": "median",
     "codec": "half",
     "partners": "{use: random, k: 2}",
     "pace": "{use: asynchronous, max_staleness: 3}",

@@ -45,7 +45,7 @@ def test_a_source_task_of_another_width_is_refused(tmp_path: Path, refusal: Refu
         ({**SEGMENTATION, "device": "{}"}, "single slices"),
         ({**SEGMENTATION, "data": "{use: synthetic_volumes, split: dirichlet}"}, "these have none"),
         ({**SEGMENTATION, "model": "{embedding: all}"}, "for classifiers"),
-        ({**SEGMENTATION, "knowledge": "fed3r"}, "fed3r shares parameters"),
+        ({**SEGMENTATION, "knowledge": "lda"}, "lda shares parameters"),
         ({**SEGMENTATION, "metrics": "[calibration_error]"}, "for classifiers"),
         ({**SEGMENTATION, "compute": "{precision: bf16}"}, "for classifiers"),
         ({**SEGMENTATION, "training": "{shift: 4}"}, "random places"),

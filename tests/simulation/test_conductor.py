@@ -28,7 +28,7 @@ from p2pftl.simulation.interfaces import (
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.strategies.partners import Epidemic, NoPartners, RandomNeighbours
+from p2pftl.strategies.partners import NoPartners, RandomNeighbours
 from p2pftl.utils.rng import make_generator
 from p2pftl.world.incidents import Crash, Leave, Outage, Partition
 from p2pftl.world.links import Link
@@ -36,6 +36,7 @@ from p2pftl.world.topologies import Complete, Ring, Star
 from p2pftl.world.topologies import Epidemic as EpidemicGraph
 from tests.history import check_history
 from tests.runs import keep_fast
+from tests.strategies.own_policies import OneWay
 from tests.toys import Toy, conduct, play, storm, toy
 
 PACES = pytest.mark.parametrize(
@@ -108,7 +109,7 @@ class Frail(LocalExecutor):
 def test_no_message_ever_arrives_in_its_receivers_past(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
-    for run in (storm(pace=pace), storm(pace=pace, aggregator=PushSum(), partners=Epidemic(2))):
+    for run in (storm(pace=pace), storm(pace=pace, aggregator=PushSum(), partners=OneWay(2))):
         conduct(
             run,
             Watched(shuffle=None if shuffle is None else np.random.default_rng(shuffle)),

@@ -11,32 +11,33 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalExecutor
-from p2pftl.strategies.aggregators import NeighbourhoodFedAvg, PushSum, WeightedMean
+from p2pftl.strategies.aggregators import PushSum, WeightedMean
 from p2pftl.strategies.codecs import Half
 from p2pftl.strategies.mixing import Uniform
 from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.strategies.partners import AllNeighbours, Epidemic, RandomNeighbours
+from p2pftl.strategies.partners import AllNeighbours, RandomNeighbours
 from p2pftl.world.topology import CLOUD
 from tests.runs import keep_fast
+from tests.strategies.own_policies import OneWay, SampleWeighted
 from tests.toys import Heavy, play, storm, toy
 
 RUNS: dict[str, dict[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0)},
     "asynchronous": {"pace": Asynchronous()},
-    "push-sum, epidemic, half": {
+    "push-sum, one way, half": {
         "pace": Asynchronous(),
         "aggregator": PushSum(),
-        "partners": Epidemic(2),
+        "partners": OneWay(2),
         "codec": Half(),
     },
     "push-sum, lockstep": {
         "pace": Synchronous(2.0),
         "aggregator": PushSum(),
-        "partners": Epidemic(1),
+        "partners": OneWay(1),
     },
     "sample-weighted, random": {
         "pace": Synchronous(1.0),
-        "aggregator": NeighbourhoodFedAvg(),
+        "aggregator": SampleWeighted(),
         "partners": RandomNeighbours(1),
         "task": Heavy,
     },

@@ -16,15 +16,15 @@ from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.strategies.aggregators import PushSum
 from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.strategies.partners import Epidemic
 from tests.protocol.test_device_link import UPGRADED, felt, ward
 from tests.runs import keep_fast
+from tests.strategies.own_policies import OneWay
 from tests.toys import Outcome, Toy, Validated, make_outcome, play, storm
 
 POLICIES: Mapping[str, Mapping[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0), "task": Validated},
     "asynchronous": {"pace": Asynchronous(), "task": Validated},
-    "push-sum": {"pace": Asynchronous(), "aggregator": PushSum(), "partners": Epidemic(2)},
+    "push-sum": {"pace": Asynchronous(), "aggregator": PushSum(), "partners": OneWay(2)},
 }
 
 

@@ -13,7 +13,6 @@ from p2pftl.protocol.interfaces import Partners
 from p2pftl.strategies.partners import (
     AllNeighbours,
     DisjointPairs,
-    Epidemic,
     NoPartners,
     RandomNeighbours,
 )
@@ -24,7 +23,6 @@ EVERY: tuple[Partners, ...] = (
     AllNeighbours(),
     NoPartners(),
     RandomNeighbours(2),
-    Epidemic(3),
     DisjointPairs(),
 )
 
@@ -58,10 +56,9 @@ def test_all_chooses_all_and_nobody_nobody() -> None:
 
 @calm
 @given(st.integers(1, 20), st.integers(0, 15))
-def test_random_and_epidemic_choose_k_or_all_there_are(k: int, neighbours: int) -> None:
+def test_random_chooses_k_or_all_there_are(k: int, neighbours: int) -> None:
     around = NAMES[1 : 1 + neighbours]
-    for policy in (RandomNeighbours(k), Epidemic(k)):
-        assert len(policy.choose("ct-01", around, NAMES, 0, 0)) == min(k, neighbours)
+    assert len(RandomNeighbours(k).choose("ct-01", around, NAMES, 0, 0)) == min(k, neighbours)
 
 
 def test_random_is_uniform_over_neighbours_and_differs_by_twin_round_and_seed() -> None:
@@ -97,4 +94,4 @@ def test_a_new_neighbour_elsewhere_changes_nobody_elses_choice() -> None:
 
 
 def test_only_the_directed_policies_send_one_way() -> None:
-    assert [policy.directed for policy in EVERY] == [False, False, False, True, True]
+    assert [policy.directed for policy in EVERY] == [False, False, False, True]

@@ -19,9 +19,7 @@ import numpy.typing as npt
 from p2pftl.params import ParameterLayout, Vector
 
 ShrinkageTarget = Literal["identity", "diagonal"]
-HeadSolver = Callable[[Vector, int, float, ShrinkageTarget], tuple[Vector, Vector]]
 ABSENT_CLASS_BIAS = -1e6  # bias of a class without images
-RIDGE_TEMPERATURE = 0.1
 INVERSE_TEMPERATURES = 2.0 ** (np.arange(-40, 5) / 4)
 """Factors on the logits that calibration chooses from."""
 CALIBRATION_FOLDS = 3
@@ -154,34 +152,12 @@ def apply_temperature(statistics: Vector, classes: int, temperature: float) -> V
     return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
 
 
-def fit_ridge_regression(
-    statistics: Vector, classes: int, penalty: float, towards: ShrinkageTarget = "identity"
-) -> tuple[Vector, Vector]:
-    """Return weight [classes, width] and bias [classes] of the ridge regression of the classes.
-
-    It minimises sum_i |W x_i + b - y_i|^2 + penalty m |W|^2, y_i one-hot and m the sum of |x_i|^2 /
-    width (Fani et al. 2024, eq. 3, with a bias that is free). Outputs near 0 and 1 are no logits:
-    they are divided by a temperature of 0.1, so that a softmax of them can be trained on. The scale
-    of the statistics does not matter.
-    """
-    sums, products, counts = unpack_statistics(statistics, classes)
-    mean, images = sums.sum(0) / counts.sum(), counts.sum()
-    centred = products - images * np.outer(mean, mean)
-    targets = sums - np.outer(counts, mean)
-    penalties = penalty * np.trace(products) / len(products) * np.eye(len(products))
-    weight = np.linalg.solve(centred + penalties, targets.T).T / RIDGE_TEMPERATURE
-    bias = counts / images / RIDGE_TEMPERATURE - weight @ mean
-    bias[counts == 0] = ABSENT_CLASS_BIAS
-    return weight.astype(np.float32), bias.astype(np.float32)
-
-
 def set_head_from_statistics(
     model: Vector,
     statistics: Vector,
     layout: ParameterLayout,
     shrink: float,
     towards: ShrinkageTarget = "identity",
-    solve: HeadSolver = fit_linear_discriminant,
 ) -> Vector:
     """Return `model` [layout.size] with the classifier of the statistics as its last layer.
 
@@ -194,7 +170,6 @@ def set_head_from_statistics(
             [classes, width, 1, 1], and the bias [classes]
         shrink: see `fit_linear_discriminant`
         towards: see `fit_linear_discriminant`
-        solve: computes weight and bias
     """
     classes = layout.shapes[-1][0]
     if not get_class_counts(statistics, classes).any():
@@ -202,7 +177,9 @@ def set_head_from_statistics(
     try:
         with np.errstate(all="ignore"):
             key = hashlib.sha256(statistics.tobytes()).digest(), classes, shrink, towards
-            weight, bias = remember(key, solve, statistics, classes, shrink, towards)
+            weight, bias = remember(
+                key, fit_linear_discriminant, statistics, classes, shrink, towards
+            )
     except np.linalg.LinAlgError:
         return model
     if not (np.isfinite(weight).all() and np.isfinite(bias).all()):

@@ -39,20 +39,7 @@ class ParameterExtension(ABC):
                 f"{name} needs merged updates, but keep_own merges nothing",
                 "use weighted_mean",
             ),
-            Requires(
-                "aggregator",
-                lambda aggregator: (
-                    not (self.shares_sums and getattr(aggregator, "reweighs", False))
-                ),
-                f"{name} shares sums, which this aggregator would weigh by samples once more",
-                "use weighted_mean",
-            ),
         )
-
-    @property
-    def untrained_rounds(self) -> int:
-        """Number of rounds at the start in which only the policy's parameters are shared."""
-        return 0
 
     def relative_cost(self, teachers: int) -> float:
         """Return 1; the cost is that of `equivalent_samples`."""

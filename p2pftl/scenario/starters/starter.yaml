@@ -19,7 +19,7 @@ model: compact                            # small, from scratch; pretrained, wit
 training:                                 # local training in each round; `epochs: 1` can stand for `steps`
   {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 
-# transfer: head              # trained and shared layers; also full (default), lora, last_blocks, fedper, fedrep, fedbn
+# transfer: head              # trained and shared layers; also full (default), lora, last_blocks, fedper, fedbn
 # aggregator: push_sum        # how a twin merges received models; also weighted_mean (default), median, krum
 # partners: {use: random, k: 1}           # send to one neighbour in a round, not to all
 pace: {use: synchronous, deadline: 5}     # wait at most 5 virtual seconds for the neighbours; also asynchronous

@@ -21,7 +21,6 @@ from p2pftl.learning.interfaces import (
     Teacher,
 )
 from p2pftl.learning.transfer import (
-    FedRep,
     Phase,
     TrainingPlan,
 )
@@ -73,12 +72,6 @@ class Scaffold(ParameterExtension):
                 lambda recipe: not (recipe.optimizer_args or recipe.max_gradient_norm),
                 "scaffold needs steps that are proportional to the gradient, as those of plain SGD",
                 "leave out optimizer_args and max_gradient_norm",
-            ),
-            Requires(
-                "transfer",
-                lambda transfer: not isinstance(transfer, FedRep),
-                "scaffold needs the same steps for all trained layers",
-                "use another transfer policy",
             ),
             Requires(
                 "cloud.every",

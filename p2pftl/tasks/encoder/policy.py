@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from p2pftl.learning.transfer import FedPer, FedRep, Full, Head
+from p2pftl.learning.transfer import FedPer, Full, Head
 from p2pftl.metrics import ImageMetric, MetricSet
 from p2pftl.params import ParameterLayout
 from p2pftl.plugins.requirements import Conflict
@@ -114,11 +114,9 @@ class UniversalEncoder(EncoderTask):
     def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
         transfer = scenario.transfer
         head_is_private = (
-            isinstance(transfer, FedRep)
-            or (isinstance(transfer, FedPer) and transfer.layers == 1)
-            or not scenario.exchanges
-        )
-        if not (head_is_private and isinstance(transfer, FedPer | FedRep | Head | Full)):
+            isinstance(transfer, FedPer) and transfer.layers == 1
+        ) or not scenario.exchanges
+        if not (head_is_private and isinstance(transfer, FedPer | Head | Full)):
             problem = "every twin has its own classes, so the heads must not be shared"
             yield Conflict("transfer", problem, "use transfer: fedper")
 

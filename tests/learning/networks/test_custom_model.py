@@ -18,10 +18,11 @@ from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.torch_setup import prepare_torch
-from p2pftl.learning.transfer import FedRep, Full, Head, Transfer
+from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.tasks.model_info import check_embeddings
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model, score_model
+from tests.learning.unfreezing import HeadThenBody
 
 prepare_torch()
 SIZE = 32
@@ -87,7 +88,9 @@ def refusal(chosen: CustomModelSpec) -> str:
     return str(caught.value)
 
 
-@pytest.mark.parametrize("policy", [Full(), Head(), FedRep()], ids=lambda policy: type(policy))
+@pytest.mark.parametrize(
+    "policy", [Full(), Head(), HeadThenBody()], ids=lambda policy: type(policy)
+)
 def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
     built_in, custom = build_model(ModelSpec(), 2, 1), build_model(spec("compact"), 2, 1)
     start = built_in.layout.unflatten(built_in.to_vector())

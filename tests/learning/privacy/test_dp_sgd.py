@@ -17,12 +17,13 @@ from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining, UnitGra
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
-from p2pftl.learning.transfer import FedProx, FixBN, Full, Head, Transfer
+from p2pftl.learning.transfer import FedProx, Full, Head, Transfer
 from p2pftl.params import gather_ranges
 from p2pftl.tasks.classification.policy import Classification
 from p2pftl.tasks.network_objective import NetworkObjective
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model, make_objective, uncached
+from tests.learning.unfreezing import FrozenStatistics
 
 prepare_torch()
 MODEL, COHORT, KEY = build_model(ModelSpec(), 2, 1), blobs(12, 16), (1, "ct-01", 0)
@@ -50,7 +51,7 @@ def train_locally(
 
 
 class FixedProx(FedProx):
-    plan = FixBN().plan  # type: ignore[assignment]
+    plan = FrozenStatistics().plan  # type: ignore[assignment]
 
 
 @pytest.mark.parametrize("transfer", [Head(), FixedProx(mu=5.0)])
@@ -107,7 +108,7 @@ def test_patients_come_into_batches_independently(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize("units", [PATIENTS, [(row,) for row in range(4)]])
 def test_vmap_gives_the_gradients_of_the_loop(units: Any) -> None:
-    (phase,) = FixBN().plan(0, LAYOUT).phases
+    (phase,) = FrozenStatistics().plan(0, LAYOUT).phases
     objective, found = make_objective(MODEL, COHORT, ONE_STEP, KEY), []
     MODEL.load(START)
     MODEL.set_trainable(phase.trained)

@@ -49,7 +49,7 @@ def test_twins_without_exchange_keep_the_closed_form_head(tmp_path: Path) -> Non
     assert alone["mean"]["loss"] != pytest.approx(trained["mean"]["loss"])
 
 
-@pytest.mark.parametrize("knowledge", [HEAD, "scaffold", {"use": "fed3r", "rounds": 2}])
+@pytest.mark.parametrize("knowledge", [HEAD, "scaffold"])
 @pytest.mark.slow_after_first
 def test_the_model_of_the_cloud_is_scored_as_the_twins_score_it(
     knowledge: Any, tmp_path: Path

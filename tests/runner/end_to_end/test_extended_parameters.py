@@ -26,6 +26,7 @@ from p2pftl.strategies.partners import AllNeighbours, NoPartners
 from p2pftl.world.incidents import Crash
 from p2pftl.world.topologies import Complete
 from tests.history import check_history
+from tests.learning import unfreezing
 from tests.runner.end_to_end.test_distillation import MODEL, NAMES, Teach
 from tests.runs import Ran, finished, here, write_scenario
 from tests.toys import Toy, play, toy
@@ -140,38 +141,15 @@ def test_every_way_runs_to_its_end_and_sends_as_much_as_planned(
     assert all(twin["rounds"] == 2 for twin in ran.summary["twins"].values())
 
 
-def test_a_cloud_gives_all_twins_one_head_from_statistics_that_are_sent_once(
-    tmp_path: Path, synthetic_cache: Path
-) -> None:
-    changes = {
-        "data": {**TINY["data"], "cache": str(synthetic_cache)},
-        "knowledge": "fed3r",
-        "partners": "none",
-        "cloud": "fedavg",
-    }
-    ran = here(write_scenario(tmp_path, TINY, **changes), out=tmp_path / "out")
-    assert ran.code == 0, ran.out + ran.err
-    losses = {
-        event.twin: event.metrics["loss"]
-        for event in ran.of(events.Scored)
-        if event.round == 0 and event.split == "test"
-    }
-    assert len(set(losses.values())) == 1
-    statistics, model = (
-        {event.bytes for event in ran.of(events.MessageSent) if event.round == round}
-        for round in (0, 1)
-    )
-    assert max(statistics) < min(model) / 3
-
-
 def test_a_run_that_starts_from_the_file_of_a_twin_starts_from_the_head_that_was_scored(
     runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path
 ) -> None:
     file = runs["lda"].folder / "models" / "ct-02.safetensors"
+    shutil.copy(unfreezing.__file__, tmp_path)
     still: dict[str, Any] = {
         "rounds": 1,
         "partners": "none",
-        "transfer": "fixbn",
+        "transfer": "unfreezing:FrozenStatistics",
         "training": {"steps": 1, "batch": 4, "lr": 1e-12},
     }
     data, model = (
@@ -221,11 +199,7 @@ def test_ray_gives_the_same_digest(
         ({"knowledge": "lda", "codec": "half"}, "this codec rounds"),
         ({"knowledge": "scaffold", "training": {"optimizer": "adam"}}, "use optimizer: sgd"),
         ({"knowledge": "scaffold", "cloud": {"use": "fedavg", "every": 2}}, "use every: 1"),
-        ({"knowledge": "fed3r", "aggregator": "keep_own"}, "needs merged updates"),
-        (
-            {"knowledge": "fed3r", "aggregator": "neighbourhood_fedavg"},
-            "weigh",
-        ),
+        ({"knowledge": "lda", "aggregator": "keep_own"}, "needs merged updates"),
     ],
 )
 def test_what_does_not_go_with_entries_behind_the_model_is_refused(

@@ -69,7 +69,7 @@ def test_a_run_without_any_record_is_degraded(tmp_path: Path) -> None:
     "change",
     [
         {"transfer": "full"},
-        {"knowledge": "fed3r"},
+        {"knowledge": "distil"},
         {"aggregator": "median"},
         {"secure_aggregation": {}},
         {"codec": "half"},

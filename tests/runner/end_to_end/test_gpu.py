@@ -73,7 +73,6 @@ CASES: dict[str, dict[str, Any]] = {
     "dp-sgd-own-network": PRIVATE | OWN,
     **{name: {"knowledge": name} for name in ("mutual", "distil", "scaffold")},
     "lda": {"knowledge": "lda", "transfer": "head"},
-    "fed3r": {"knowledge": "fed3r", "transfer": "head"},
     "multilabel": MULTILABEL,
     "multilabel-head": MULTILABEL | {"transfer": "head"},
     "multilabel-dp-sgd": MULTILABEL | PRIVATE,
@@ -150,7 +149,7 @@ def test_a_run_on_the_gpu_gives_the_results_of_the_cpu(folder: Path, case: str) 
         answers = predict(found, image)
     assert answers
     assert answers == pytest.approx(predict(expected, image), abs=1e-4)
-    assert gpu.backward_passes or case in ("lda", "fed3r")
+    assert gpu.backward_passes or case == "lda"
     assert found.models.keys() == expected.models.keys() != set()
     for name, file in expected.models.items():
         tensors = load(found.models[name])

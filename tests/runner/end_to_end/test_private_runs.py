@@ -19,6 +19,7 @@ from p2pftl.learning.privacy.accounting import compute_epsilon
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.tasks.classification.task import ClassificationTask
+from tests.learning import unfreezing
 from tests.private_data import write_private_scenario
 from tests.runs import ROOT, Ran, here, write_scenario
 
@@ -120,7 +121,7 @@ VALUES = {"use": "synthetic_slices", "targets": ["affected_lung"]}
         ({"privacy": {"epsilon": 1, "noise": 0.5}}, "E129", "first round"),
         ({"privacy": {"epsilon": 8, "delta": 0.1}}, "E129", "11 patients"),
         ({"knowledge": "scaffold"}, "E165", "knowledge: null"),
-        ({"knowledge": "fed3r"}, "E165", "knowledge: null"),
+        ({"knowledge": "lda"}, "E165", "knowledge: null"),
         ({"training": {"loss": "balanced"}}, "E165", "classes"),
         ({"task": "regression", "data": VALUES}, "E165", "task.mean and task.deviation"),
         ({"stop": {"metric": "loss", "patience": 2}}, "E165", "run ends"),
@@ -165,7 +166,7 @@ TASKS: dict[str, dict[str, Any]] = {
     "own task": {"task": "own_task:TissueShare", "data": SYNTHETIC},
     "own functions": {
         "data": SYNTHETIC,
-        "transfer": "fedrep",
+        "transfer": "unfreezing:HeadThenBody",
         "privacy": {"noise": 1, "unit": "image"},
         "training": {
             "loss": "own_functions:focal",
@@ -181,6 +182,7 @@ def test_every_task_trains_privately_and_can_be_audited(task: str, tmp_path: Pat
     base = {"seed": 1, "rounds": 1, "topology": {"use": "complete", "twins": 2}}
     base |= {"training": {"batch": 8, "steps": 2, "lr": 0.001}, "privacy": {"epsilon": 8}}
     shutil.copytree(ROOT / "examples", tmp_path / "in")
+    shutil.copy(unfreezing.__file__, tmp_path / "in")
     ran = here(write_scenario(tmp_path / "in", base, **TASKS[task]), out=tmp_path / "run")
     assert ran.code == 0, ran.err
     assert all(event.loss > 0 and event.steps == 2 for event in ran.of(TrainingFinished))

@@ -12,6 +12,7 @@ import torch
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.distillation import class_statistics
 from p2pftl.learning.distillation.class_statistics import (
     compute_class_statistics,
     fit_linear_discriminant,
@@ -284,7 +285,9 @@ def test_a_twin_that_adapts_keeps_what_it_knew() -> None:
     assert (task.split_vector(after)[0] != task.split_vector(before)[0]).any()
 
 
-def test_equal_statistics_are_solved_once_and_changed_ones_again() -> None:
+def test_equal_statistics_are_solved_once_and_changed_ones_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     calls = []
 
     def solve(*arguments: Any) -> tuple[Vector, Vector]:
@@ -292,8 +295,9 @@ def test_equal_statistics_are_solved_once_and_changed_ones_again() -> None:
         return fit_linear_discriminant(*arguments)
 
     def set_head(statistics: Vector, shrink: float) -> Vector:
-        return set_head_from_statistics(START, statistics, MODEL.layout, shrink, solve=solve)
+        return set_head_from_statistics(START, statistics, MODEL.layout, shrink)
 
+    monkeypatch.setattr(class_statistics, "fit_linear_discriminant", solve)
     statistics = compute_class_statistics(*points(width=MODEL.layout.shapes[-2][1]), 3)
     first = set_head(statistics, 0.1)
     assert np.array_equal(set_head(statistics.copy(), 0.1), first)

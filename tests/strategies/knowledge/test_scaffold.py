@@ -8,11 +8,11 @@ import pytest
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.transfer import FixBN
 from p2pftl.params import Vector
 from p2pftl.strategies.knowledge.scaffold import Scaffold, ScaffoldTask, sum_step_lengths
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier
+from tests.learning.unfreezing import FrozenStatistics
 from tests.strategies.knowledge.test_lda import COHORTS, MODEL, SPEC, START
 
 SIZE, NOW = len(START), CurrentData()
@@ -21,7 +21,7 @@ SIZE, NOW = len(START), CurrentData()
 def scaffold(name: str = "ct-01", **recipe: float) -> ScaffoldTask:
     cohorts = {**COHORTS, "train": blobs(24, seed=int(name[-1]))}
     settings = Recipe(batch=24, **{"lr": 0.01, "momentum": 0.0, **recipe})  # type: ignore[arg-type]
-    task = build_classifier(name, MODEL, START, cohorts, settings, FixBN(), 1, 3)
+    task = build_classifier(name, MODEL, START, cohorts, settings, FrozenStatistics(), 1, 3)
     return ScaffoldTask(task, Scaffold(), extend_layout(MODEL.layout, SPEC, Scaffold()))
 
 

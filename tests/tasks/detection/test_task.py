@@ -9,12 +9,12 @@ import torch
 from p2pftl.errors import DataError
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
-from p2pftl.learning.transfer import FedProx, FedRep, Full, Head, Transfer
+from p2pftl.learning.transfer import FedProx, Full, Head, Transfer
 from p2pftl.tasks.detection.config import DetectorSpec
 from p2pftl.tasks.detection.geometry import GroundTruth
 from p2pftl.tasks.detection.model import Detector
 from p2pftl.tasks.detection.task import DetectionTask, flip_image, shift_image
-from tests.learning.unfreezing import GradualUnfreezing
+from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
 from tests.tasks.detection.squares import squares
 
 SPEC = DetectorSpec(channels=16, hidden=32, proposals=64, sampled=32)
@@ -121,7 +121,7 @@ def test_steps_and_phases_are_counted(model: Detector, start: np.ndarray) -> Non
         == three.train_locally(start, 0, CurrentData(), None).samples
         == 12
     )
-    both = task(model, start, transfer=FedRep())
+    both = task(model, start, transfer=HeadThenBody())
     assert (
         both.workload(0, CurrentData()).samples
         == both.train_locally(start, 0, CurrentData(), None).samples

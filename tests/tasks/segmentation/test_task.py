@@ -19,14 +19,13 @@ from p2pftl.learning.transfer import (
     FedBN,
     FedPer,
     FedProx,
-    FedRep,
     Full,
     Head,
     Transfer,
 )
 from p2pftl.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.tasks.segmentation.policy import Segmentation
-from tests.learning.unfreezing import GradualUnfreezing
+from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
 from tests.tasks.segmentation.spheres import STRUCTURES, make_spheres
 
 FAST = Recipe(optimizer="adam", lr=0.01, batch=4, steps=2, reset_optimizer=False, flip=True)
@@ -80,7 +79,7 @@ def test_the_optimizer_remembers() -> None:
 
 
 @pytest.mark.parametrize(
-    "transfer", [Full(), Head(), FedPer(), FedRep(), FedBN(), FedProx(), GradualUnfreezing()]
+    "transfer", [Full(), Head(), FedPer(), HeadThenBody(), FedBN(), FedProx(), GradualUnfreezing()]
 )
 def test_every_transfer_policy_trains_what_it_says(transfer: Transfer) -> None:
     task = build(transfer)
