@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import zlib
-from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import numpy as np
 import numpy.typing as npt
@@ -36,7 +35,6 @@ from p2pftl.learning.interfaces import (
 )
 from p2pftl.learning.transfer import Phase, TrainingPlan
 from p2pftl.params import ParameterLayout, Vector, weighted_sum
-from p2pftl.plugins.registry import get_policy_name
 from p2pftl.plugins.requirements import Requires
 from p2pftl.strategies.codecs import Dense
 from p2pftl.tasks.classification.extended import ExtendedParametersTask
@@ -48,51 +46,8 @@ if TYPE_CHECKING:
     from p2pftl.tasks.classification.task import ClassificationTask
 
 
-class StatisticsHead(ParameterExtension):
-    """Base class of closed-form heads, which are computed from class statistics."""
-
-    prefix = "lda."
-    uses_embeddings = has_closed_form_head = True
-    disclosure = (
-        "images per class, and sums of their embeddings and of the embeddings' outer products;"
-        " with fewer images than features these reveal the span of the embeddings, and with one"
-        " image of a class its embedding"
-    )
-    min_patients: int
-    min_images_per_class: int
-
-    @property
-    def requires(self) -> tuple[Requires, ...]:
-        name = get_policy_name(self)
-        return (
-            Requires(
-                "codec",
-                lambda codec: isinstance(codec, Dense),
-                f"{name} inverts a matrix of the received values, which this codec rounds",
-                "use codec: dense",
-            ),
-            *super().requires,
-        )
-
-    @abstractmethod
-    def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
-        """Return `model` with the head that follows from the statistics; unchanged without any."""
-
-    def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        classes, width = get_last_weight_shape(layout)[:2]
-        names = tuple(self.prefix + name for name in ("sum", "product", "count"))
-        shapes, head = get_statistics_shapes(classes, width), layout.depth - 1
-        return ParameterLayout(names, shapes, ("sum",) * 3, (head,) * 3, layout.channels_last)
-
-    def without_exchange(self) -> StatisticsHead:
-        """Keep the head: what it gains is no gain of exchange. Nothing needs to be held back."""
-        policy: Any = self
-        kept: StatisticsHead = replace(policy, min_patients=1, min_images_per_class=1)
-        return kept
-
-
 @dataclass(frozen=True)
-class LdaHead(StatisticsHead):
+class LdaHead(ParameterExtension):
     """Closed-form head (LDA): compute the classifier from all twins' embedding statistics.
 
     A twin sends the sum of its embeddings and the number of its images per class, and the sum of
@@ -114,7 +69,38 @@ class LdaHead(StatisticsHead):
     min_patients: Annotated[int, Ge(1)] = 1
     min_images_per_class: Annotated[int, Ge(1)] = 1
 
+    prefix = "lda."
+    uses_embeddings = has_closed_form_head = True
+    disclosure = (
+        "images per class, and sums of their embeddings and of the embeddings' outer products;"
+        " with fewer images than features these reveal the span of the embeddings, and with one"
+        " image of a class its embedding"
+    )
+
+    @property
+    def requires(self) -> tuple[Requires, ...]:
+        return (
+            Requires(
+                "codec",
+                lambda codec: isinstance(codec, Dense),
+                "lda inverts a matrix of the received values, which this codec rounds",
+                "use codec: dense",
+            ),
+            *super().requires,
+        )
+
+    def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
+        classes, width = get_last_weight_shape(layout)[:2]
+        names = tuple(self.prefix + name for name in ("sum", "product", "count"))
+        shapes, head = get_statistics_shapes(classes, width), layout.depth - 1
+        return ParameterLayout(names, shapes, ("sum",) * 3, (head,) * 3, layout.channels_last)
+
+    def without_exchange(self) -> LdaHead:
+        """Keep the head: what it gains is no gain of exchange. Nothing needs to be held back."""
+        return replace(self, min_patients=1, min_images_per_class=1)
+
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
+        """Return `model` with the head that follows from the statistics; unchanged without any."""
         return set_head_from_statistics(model, statistics, layout, self.shrink, self.towards)
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
@@ -134,14 +120,21 @@ class LdaHead(StatisticsHead):
         )
 
 
-P = TypeVar("P", bound=StatisticsHead)
+@dataclass(frozen=True)
+class LdaTask(ExtendedParametersTask[LdaHead]):
+    """Compute the class statistics of a twin, and train the layers below the head if asked to.
 
+    The vector is [model | class statistics of the embeddings], merged over the twins. The model is
+    scored with the head that follows from the statistics.
 
-class StatisticsTask(ExtendedParametersTask[P]):
-    """The vector is [model | class statistics of the embeddings], merged over the twins.
-
-    The model is scored with the head that follows from the statistics.
+    Attributes:
+        is_normalised: whether the network scales each embedding to a mean square of 1
+        exact_rounds: see `TwinSetup`
     """
+
+    is_normalised: bool = field(default=False, kw_only=True)
+    exact_rounds: int = field(default=0, kw_only=True)
+    _frozen_statistics: list[tuple[Cohort, Vector]] = field(default_factory=list, init=False)
 
     def select_rows(self, images: Cohort) -> npt.NDArray[np.bool_]:
         """Return which of the twin's training images its statistics may hold, [images]."""
@@ -171,20 +164,6 @@ class StatisticsTask(ExtendedParametersTask[P]):
 
     def _attach_head(self, vector: Vector) -> Vector:
         return self.policy.set_head(*self.split_vector(vector), self.task.layout)
-
-
-@dataclass(frozen=True)
-class LdaTask(StatisticsTask[LdaHead]):
-    """Compute the class statistics of a twin, and train the layers below the head if asked to.
-
-    Attributes:
-        is_normalised: whether the network scales each embedding to a mean square of 1
-        exact_rounds: see `TwinSetup`
-    """
-
-    is_normalised: bool = field(default=False, kw_only=True)
-    exact_rounds: int = field(default=0, kw_only=True)
-    _frozen_statistics: list[tuple[Cohort, Vector]] = field(default_factory=list, init=False)
 
     def train_locally(
         self,
