@@ -12,7 +12,6 @@ from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.plugins.registry import get_policy_name
 from p2pftl.plugins.requirements import Conflict
 from p2pftl.tasks.interfaces import join_names
-from p2pftl.world.topology import CLOUD
 
 
 def find_attack_conflicts(scenario: Any, twins: Sequence[str]) -> Iterator[Conflict]:
@@ -20,7 +19,6 @@ def find_attack_conflicts(scenario: Any, twins: Sequence[str]) -> Iterator[Confl
     has_classes = "data.permuted_labels" not in scenario.task.unsupported and not isinstance(
         scenario.data.source, Domains
     )
-    participants = (*twins, CLOUD) if scenario.cloud else twins
     for index, scripted in enumerate(scenario.attacks):
         for place, name in enumerate(scripted.twins):
             path = ("attacks", index, "twins", place)
@@ -29,11 +27,6 @@ def find_attack_conflicts(scenario: Any, twins: Sequence[str]) -> Iterator[Confl
                 yield Conflict(path, problem, suggest_name(name, twins), codes.UNKNOWN_TWIN)
             elif name in scripted.twins[:place]:
                 yield Conflict(path, f"{name} is there twice", "name it once", codes.UNKNOWN_TWIN)
-        victim = getattr(scripted.attack, "victim", None)
-        others = [name for name in participants if name not in scripted.twins]
-        if victim is not None and victim not in others:
-            problem, fix = "must be another participant of the run", suggest_name(victim, others)
-            yield Conflict(("attacks", index, "victim"), problem, fix, codes.UNKNOWN_TWIN)
         if scripted.attack.needs_classes and not has_classes:
             name = get_policy_name(scripted.attack)
             problem = f"{name} needs images with a class, the same classes for all twins"

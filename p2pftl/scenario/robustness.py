@@ -10,11 +10,9 @@ import numpy as np
 
 from p2pftl import codes
 from p2pftl.attacks.interfaces import list_attackers
-from p2pftl.attacks.protocol import FalseRound, Silence
 from p2pftl.plugins.registry import get_policy_name
 from p2pftl.plugins.requirements import Conflict
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.pace import Synchronous
 from p2pftl.strategies.partners import NoPartners
 from p2pftl.strategies.robust import RobustAggregator, count_tolerated
 from p2pftl.utils.terminal_text import format_count, join_names
@@ -68,14 +66,14 @@ def describe_robustness(
             names = [name for name in twins if fewest[name] == count]
             who = "every twin" if len(names) == len(twins) else join_names(names)
             tolerated.append(f"{_describe_rule(rule, count)} ({who})")
-        risks += _warn_of_absences(scenario, rule, rounds)
+        risks += _warn_of_absences(rule, rounds)
         if scenario.knowledge:
             risks.append("`knowledge` learns from received models that the rule leaves out")
     if cloud_rule:
         tolerated.append(f"{_describe_rule(cloud_rule, len(twins), cloud=True)} (cloud)")
     if labels and (used := rule or cloud_rule):
         risks += _warn_of_skew(scenario, used, labels)
-    risks += [*_warn_of_cloud(scenario, len(twins)), *_warn_of_false_rounds(scenario)]
+    risks += _warn_of_cloud(scenario, len(twins))
     warnings = [*(f"{codes.NOT_ROBUST} {risk}" for risk in risks), *_warn_of_cut(scenario, rounds)]
     return {"robustness": {"tolerates": tolerated, "warnings": warnings}}
 
@@ -105,9 +103,9 @@ def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
     return rounds
 
 
-def _list_colluding(scenario: Scenario, *, silent: bool) -> list[frozenset[str]]:
-    """Return the twins that are silent, or else that attack, at the start of each such attack."""
-    attacks = [item for item in scenario.attacks if isinstance(item.attack, Silence) == silent]
+def _list_colluding(scenario: Scenario) -> list[frozenset[str]]:
+    """Return the twins that attack at the start of each attack."""
+    attacks = scenario.attacks
     return [
         list_attackers(item for item in attacks if item.is_active(first.at)) for first in attacks
     ]
@@ -125,7 +123,7 @@ def _describe_rule(rule: object, inputs: int, *, cloud: bool = False) -> str:
 def _warn_of_attackers(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]:
     """Yield a warning for honest twins with more attackers than their aggregator tolerates."""
     rule, all_attackers = scenario.aggregator, list_attackers(scenario.attacks)
-    groups = _list_colluding(scenario, silent=False)
+    groups = _list_colluding(scenario)
     worst: dict[str, tuple[int, int]] = {}  # attackers, neighbours
     for senders in rounds:
         for name in senders.keys() - all_attackers:
@@ -137,16 +135,8 @@ def _warn_of_attackers(scenario: Scenario, rounds: Sequence[Senders]) -> Iterato
         yield f"{_describe_rule(rule, neighbours)}, and {count} of them may ruin {names}"
 
 
-def _warn_of_absences(
-    scenario: Scenario, rule: RobustAggregator, rounds: Sequence[Senders]
-) -> Iterator[str]:
-    names = {
-        name
-        for silent in _list_colluding(scenario, silent=True) or [frozenset()]
-        for senders in rounds
-        for name in senders.keys() - silent
-        if len(senders[name] - silent) < rule.needed
-    }
+def _warn_of_absences(rule: RobustAggregator, rounds: Sequence[Senders]) -> Iterator[str]:
+    names = {name for senders in rounds for name in senders if len(senders[name]) < rule.needed}
     if names:
         yield (
             f"{get_policy_name(rule)} needs {format_count(rule.needed, 'update')}, and merges"
@@ -181,20 +171,11 @@ def _warn_of_cloud(scenario: Scenario, twins: int) -> Iterator[str]:
     if scenario.cloud is None:
         return
     gossip_rule, rule = _get_rules(scenario)
-    attackers = max(map(len, _list_colluding(scenario, silent=False)), default=0)
+    attackers = max(map(len, _list_colluding(scenario)), default=0)
     if attackers > count_tolerated(rule, twins - 1) or (gossip_rule and not rule):
         claim = _describe_rule(rule or scenario.cloud.coordinator, twins, cloud=True)
         fix = f"there are {attackers}" if rule else "use cloud: robust"
         yield f"the cloud's answer replaces every model, and {claim}: {fix}"
-
-
-def _warn_of_false_rounds(scenario: Scenario) -> Iterator[str]:
-    count = len(list_attackers(a for a in scenario.attacks if isinstance(a.attack, FalseRound)))
-    if isinstance(scenario.pace, Synchronous) and count > scenario.pace.witnesses:
-        yield (
-            f"{count} twins claim a false round, and can make others skip theirs: set"
-            f" pace.witnesses to {count}"
-        )
 
 
 def _warn_of_cut(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]:

@@ -14,13 +14,13 @@ from p2pftl.attacks.attacker import Attacker
 from p2pftl.attacks.data_poisoning import Backdoor, LabelFlip
 from p2pftl.attacks.interfaces import Attack, AttackerView, ScriptedAttack, list_attackers
 from p2pftl.attacks.model_poisoning import GaussianNoise, InnerProduct, LittleIsEnough, SignFlip
-from p2pftl.attacks.protocol import Impersonation, Silence
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import P2pftlError
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.strategies.pace import Synchronous
 from p2pftl.strategies.robust import TrimmedMean
 from p2pftl.world.topologies import Complete
+from tests.attacks.protocol_attacks import Impersonation, Silence
 from tests.simulation.test_resume import play_with_restarts
 from tests.toys import Pull, Toy, Wire, conduct, play, storm, toy
 

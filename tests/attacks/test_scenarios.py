@@ -18,6 +18,7 @@ from p2pftl.results.history import build_history
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.robustness import describe_robustness
+from tests.attacks import protocol_attacks
 from tests.runs import ROOT, Ran, finished, here
 
 SCENARIO = ROOT / "scenarios" / "attack.yaml"
@@ -50,11 +51,6 @@ def describe(*settings: str) -> Any:
         (["attacks=[{use: noise, twins: [ct-10]}]"], "E120", "attacks.0.twins.0:.*ct-10"),
         (["attacks=[{use: noise, twins: [ct-01, ct-01]}]"], "E120", "attacks.0.twins.1:.*ct-01"),
         (["attacks=[{use: noise, twins: [ct-01], at: 5, until: 4}]"], "E121", "attacks.0:"),
-        (
-            ["attacks=[{use: impersonation, twins: [ct-01], victim: cloud}]"],
-            "E120",
-            "attacks.0.victim:",
-        ),
         (
             ["attacks=[{use: backdoor, twins: [ct-01], target: 4}]"],
             "E161",
@@ -93,8 +89,8 @@ def test_mistakes_are_named(settings: list[str], code: str, pattern: str) -> Non
         (["cloud=fedavg"], "E164.*cloud.*fedavg"),
         (["cloud={use: robust, rule: trimmed_mean}"], "E164.*trimmed_mean.* 1 .* 9 .* 3"),
         (
-            ["aggregator.attackers=3", "attacks=[{use: silence, twins: [ct-01]}]"],
-            "E164 nnm.* 6 updates.*ct-02",
+            ["aggregator.attackers=3", "partners={use: random, k: 5}"],
+            "E164 nnm.* 6 updates.*ct-01, ct-03",
         ),
         (
             [
@@ -188,9 +184,10 @@ def test_a_run_names_its_attackers_and_scores_the_honest_twins(tmp_path: Path) -
 def test_an_attack_of_ones_own_is_left_out_until_too_few_updates_come(tmp_path: Path) -> None:
     for file in (*SCENARIO.parent.glob("attack*"), ROOT / "examples" / "own_attack.py"):
         shutil.copy(file, tmp_path)
+    shutil.copy(protocol_attacks.__file__, tmp_path)
     attacks = (
-        'attacks=[{use: "own_attack:Scale", twins: [ct-01]}, {use: silence, twins: [ct-01, ct-02],'
-        " at: 3}]"
+        'attacks=[{use: "own_attack:Scale", twins: [ct-01]},'
+        ' {use: "protocol_attacks:Silence", twins: [ct-01, ct-02], at: 3}]'
     )
     ran = here(tmp_path / SCENARIO.name, *set_keys(*SMALL, attacks), out=tmp_path / "run")
     merges = [e.weights for e in ran.events() if e.twin == "ct-03" and hasattr(e, "weights")]

@@ -23,6 +23,7 @@ from p2pftl.results.run_state import RunState
 from p2pftl.runner.doubt_check import DoubtCheck
 from p2pftl.strategies.aggregators import WeightedMean
 from p2pftl.strategies.robust import CoordinateMedian, TrimmedMean
+from tests.attacks.protocol_attacks import FalseRound
 from tests.runs import here
 
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "attack.yaml"
@@ -231,15 +232,13 @@ def test_small_attacks_pass_the_update_filter_and_put_the_result_in_doubt(tmp_pa
 
 
 @pytest.mark.slow
-def test_more_false_rounds_than_witnesses_put_the_result_in_doubt(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    attacks = [{"use": "false_round", "twins": ATTACKERS[:2], "ahead": 3}]
+def test_false_rounds_of_more_twins_than_witnesses_put_the_result_in_doubt(tmp_path: Path) -> None:
+    attacks = [{"use": "FalseRound", "twins": ATTACKERS[:2], "ahead": 3}]
     small = {"attacks": attacks, "data": {"images": 180, "split": "iid"}}
+    small["classes"] = {"FalseRound": FalseRound}
     for witnesses, is_misled in ((1, True), (2, False)):
         run = run_attack(tmp_path / str(witnesses), pace={"witnesses": witnesses}, **small)
         assert ("skipped" in str(run.summary["reasons"])) == is_misled
-        assert ("pace.witnesses to 2" in capsys.readouterr().out) == is_misled
 
 
 def test_lies_that_a_twin_distils_from_put_the_result_in_doubt(tmp_path: Path) -> None:
