@@ -238,34 +238,6 @@ def plan(
     return show_plan(scenario)
 
 
-def topology(
-    file: Annotated[
-        Path, argument(metavar="FILE", help="A scenario, a topology in YAML, or a .graphml file.")
-    ],
-    out: Annotated[
-        Path | None, option(metavar="PICTURE", help="Also draw it to this .svg or .png.")
-    ] = None,
-    round: Annotated[
-        int,
-        typer.Option(
-            min=0, metavar="N", help="Round to show of a topology that changes over time."
-        ),
-    ] = 0,
-    seed: Seed = None,
-) -> int:
-    """Draw the network graph of a scenario."""
-    if out is not None and out.suffix.lower() not in (".svg", ".png"):
-        raise UsageError(
-            codes.INVALID_OPTIONS,
-            f"cannot draw a {out.suffix or 'file without suffix'}",
-            where=str(out),
-            fix="end it with .svg or .png",
-        )
-    from p2pftl.runner.preview import show_topology
-
-    return show_topology(file, out, round, seed)
-
-
 def schema() -> int:
     """Print the JSON schema of a scenario, for editors."""
     import json
@@ -346,7 +318,7 @@ for panel, commands in {
     "Get started": (new, plan, run, doctor.doctor),
     "Compare methods": (compare.compare, compare.sweep),
     "Use the results": (models.predict, models.export, report, figures.figures),
-    "Check a scenario": (validate, topology, schema),
+    "Check a scenario": (validate, schema),
     "Privacy and security": (audit.audit, keys.keys),
     site.PANEL: (site.federate,),
 }.items():

@@ -1,4 +1,4 @@
-"""Show what a scenario would do, without training: its plan and its topology."""
+"""Show what a scenario would do, without training."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import sys
 from contextlib import nullcontext
 from dataclasses import replace
 from operator import call
-from pathlib import Path
 
 from p2pftl.data.cache import workers
 from p2pftl.protocol.security.key_files import open_key_folder
@@ -50,26 +49,4 @@ def show_plan(scenario: Scenario) -> int:
     print_plan(create_planned_event(plan), method=method, packing=packing, security=security)
     if cache := describe_cache(scenario, plan.layout):
         print_text(cache)
-    return 0
-
-
-def show_topology(path: Path, out: Path | None, round: int, seed: int | None) -> int:
-    """Draw a graph in the terminal.
-
-    Args:
-        path: a scenario, a topology file or a GraphML file
-        out: also draw it to this .svg or .png file
-        seed: seed of a random topology, None for that of the scenario
-    """
-    from p2pftl.report.topology.text import render_terminal
-    from p2pftl.scenario.load import read_topology
-
-    topology, link = read_topology(path, seed)
-    print_text(render_terminal(topology, round))
-    for note in topology.notes:
-        print_text(f"note {note}")
-    if out is not None:
-        from p2pftl.report.topology.chart import build_topology_figure
-
-        print_text(f"picture {build_topology_figure(topology, round, link).save(out)}")
     return 0

@@ -18,7 +18,7 @@ from p2pftl.plugins.policy_files import find_policy_files
 from p2pftl.plugins.requirements import Conflict
 from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.methods import apply_within_method, expand_method, switch_method
-from p2pftl.scenario.parsing.dataclass_forms import Policy, Section, fill_form
+from p2pftl.scenario.parsing.dataclass_forms import Section, fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error, make_scenario_error
 from p2pftl.scenario.parsing.overrides import (
     apply_overrides,
@@ -29,11 +29,8 @@ from p2pftl.scenario.parsing.overrides import (
 )
 from p2pftl.scenario.parsing.yaml_text import Document, read_document
 from p2pftl.scenario.pretraining import fit_data_to_model
-from p2pftl.scenario.schema import Scenario, TopologyPolicy
+from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_scenario
-from p2pftl.world.links import Link
-from p2pftl.world.topologies import GraphmlFile
-from p2pftl.world.topology import Topology
 
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
 
@@ -275,36 +272,3 @@ def iterate_texts(
     elif isinstance(value, list):
         for index, part in enumerate(value):
             yield from iterate_texts(part, (*path, index))
-
-
-@dataclass(frozen=True)
-class TopologyDocument:
-    """A topology file: the value of a scenario's `topology` key."""
-
-    topology: Annotated[TopologyPolicy, Policy("topology")]
-
-
-def read_topology(path: Path, seed: int | None) -> tuple[Topology, Link]:
-    """Return the topology of a file and the default settings of its links.
-
-    Args:
-        path: a scenario, a YAML file with the value of its key `topology`, or a .graphml file
-        seed: seed for random topologies; by default that of the scenario, or 0 for other files
-
-    Raises:
-        ScenarioError: the file cannot be read
-        TopologyError: the topology cannot be built
-    """
-    if path.suffix.lower() == ".graphml":
-        return GraphmlFile(path=str(path)).build(seed or 0), Link()
-    document = read_document(path)
-    if "use" not in document.value:
-        scenario = load_scenario(path, [] if seed is None else [f"seed={seed}"])
-        return scenario.topology.build(scenario.seed), scenario.links
-    try:
-        filled: TopologyDocument = fill_form(
-            TopologyDocument, {"topology": document.value}, path.absolute().parent
-        )
-    except ValidationError as error:
-        raise explain_validation_error(error, document) from None
-    return filled.topology.build(seed or 0), Link()

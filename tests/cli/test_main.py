@@ -103,10 +103,7 @@ def test_validate_says_which_seed_it_chose(scenario: Path) -> None:
         (["run", "FILE", "--out", "FOLDER"], "E602"),
         (["run", "nowhere.yaml"], "E101"),
         (["plan", "nowhere.yaml"], "E101"),
-        (["topology", "FILE", "--out", "picture.bmp"], "E613 picture.bmp: cannot draw a .bmp"),
-        (["topology", "FILE", "--round", "-1"], "Invalid value for '--round'"),
         (["report", "FOLDER"], "E5"),
-        (["topology", "nowhere.graphml"], "E211"),
         (["new", "a/b/c"], "E601 a/b/c.yaml: cannot be written"),
         (["new", ".."], "E613"),
         (["twin", "show", "a" * 300], "E102 " + "a" * 60 + ": cannot be used: file name too long"),
@@ -143,7 +140,6 @@ def test_no_arguments_show_help_and_exit_2() -> None:
             "run",
             "validate",
             "plan",
-            "topology",
             "schema",
             "new",
             "report",
@@ -153,7 +149,7 @@ def test_no_arguments_show_help_and_exit_2() -> None:
 
 @pytest.mark.parametrize(
     "command",
-    ["run", "validate", "plan", "topology", "schema", "new", "report"],
+    ["run", "validate", "plan", "schema", "new", "report"],
 )
 def test_every_command_has_help(command: str) -> None:
     code, out, _ = run_command(command, "--help")

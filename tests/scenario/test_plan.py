@@ -31,7 +31,7 @@ from p2pftl.learning.config import ModelSpec, PretrainedSpec
 from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.scanner.simulator.section import DeviceSection, convert_device_faults
 from p2pftl.scenario.federation import Federation, build_federation
-from p2pftl.scenario.load import load_scenario, read_topology
+from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.participant_factory import describe_twin
 from p2pftl.scenario.plan import Plan, add_network, compile_plan
 from p2pftl.scenario.process_packing import order_by_neighbours, pack_participants
@@ -533,24 +533,6 @@ def test_pictures_of_real_studies_need_to_be_asked_for(
         catalogue=replace(plan.catalogue, synthetic=source == "synthetic_ct"),
     )
     assert (plan.make_participant_factory(tmp_path).previews is not None) is shown
-
-
-# ---------------------------------------------------------------------- topology files
-
-
-def test_a_topology_is_read_from_a_scenario_a_file_of_its_own_and_a_drawing(
-    tmp_path: Path, base: dict[str, Any]
-) -> None:
-    whole, link = read_topology(write_scenario(tmp_path, base), None)
-    assert (whole.kind, len(whole.names), link.latency) == ("ring", 4, 0.1)
-    alone = tmp_path / "alone.yaml"
-    alone.write_text("use: star\ntwins: 5\n")
-    assert read_topology(alone, None)[0].kind == "star"
-    import networkx as nx
-
-    drawn = tmp_path / "drawn.graphml"
-    nx.write_graphml(nx.path_graph(3), drawn)
-    assert len(read_topology(drawn, None)[0].names) == 3
 
 
 # ---------------------------------------------------------------------- scanners that change, twins
