@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pftl import __version__, codes
-from p2pftl.cli import audit, cache, compare, doctor, figures, keys, models, site
+from p2pftl.cli import audit, cache, compare, doctor, figures, models, site
 from p2pftl.cli.errors import ErrorHandlingGroup, close_stdout, flush_stdout
 from p2pftl.cli.options import (
     ADVANCED,
@@ -319,7 +319,7 @@ for panel, commands in {
     "Compare methods": (compare.compare, compare.sweep),
     "Use the results": (models.predict, models.export, report, figures.figures),
     "Check a scenario": (validate, schema),
-    "Privacy and security": (audit.audit, keys.keys),
+    "Privacy and security": (audit.audit,),
     site.PANEL: (site.federate,),
 }.items():
     for command in commands:

@@ -8,11 +8,10 @@ from dataclasses import replace
 from operator import call
 
 from p2pftl.data.cache import workers
-from p2pftl.protocol.security.key_files import open_key_folder
 from p2pftl.runner.event_sinks import check_sinks
 from p2pftl.runner.run_pass import create_planned_event
 from p2pftl.runner.source_task import SourceStage
-from p2pftl.scenario.federation import Federation, build_federation
+from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import add_network
 from p2pftl.scenario.pretraining import describe_cache
@@ -20,12 +19,6 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
 from p2pftl.utils.cpu_count import count_usable_cores
 from p2pftl.utils.terminal_text import print_text
-
-
-def check_key_files(federation: Federation) -> None:
-    """Raise E608 if the scenario names a folder of keys whose public keys cannot be used."""
-    if folder := federation.scenario.security.keys:
-        open_key_folder(folder, federation.names)
 
 
 def show_plan(scenario: Scenario) -> int:
@@ -37,7 +30,6 @@ def show_plan(scenario: Scenario) -> int:
     is_here = scenario.files or "torch" in sys.modules
     with nullcontext(call) if is_here else workers.open_process("torch") as run_with_torch:
         federation = build_federation(scenario)
-        check_key_files(federation)
         if scenario.source is not None:
             source = SourceStage.from_target(federation)
             federation = replace(federation, source_facts=source.facts())

@@ -25,7 +25,6 @@ from p2pftl.runner.checkpoints import (
 )
 from p2pftl.runner.closing import finish_run, repeat_status
 from p2pftl.runner.event_sinks import EventSink, OpenedSink, check_sinks
-from p2pftl.runner.preview import check_key_files
 from p2pftl.runner.run_folder import (
     LOCAL_BASELINE_FOLDER,
     PREVIEWS_FOLDER,
@@ -226,7 +225,6 @@ class _StageRunner:
             with self.interrupts.allow_interrupts(), watch_progress(view.show_progress):
                 view.show_status("reading the scenario's data")
                 federation = stage.federation or build_federation(stage.scenario)
-                check_key_files(federation)  # before the data, which may take long
             plan = self._make_plan(federation, view)
             outcome, local_baseline = self._run_passes(stage, plan, view)
         return finish_run(

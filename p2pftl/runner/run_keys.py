@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import astuple, replace
+from dataclasses import astuple
 from pathlib import Path
 
 from p2pftl import codes
 from p2pftl.errors import CheckpointError, UsageError
-from p2pftl.protocol.security.key_files import check_permissions, open_key_folder
+from p2pftl.protocol.security.key_files import check_permissions
 from p2pftl.protocol.security.keys import KeyRing, KeyStore, PrivateKeys, PublicKeys
 from p2pftl.simulation.checkpoint_store import (
     read_state_file,
@@ -21,18 +21,16 @@ from p2pftl.utils.state_codec import pack_state
 KEYS_FILE = "keys"
 
 
-def create_run_keys(state: Path, names: Sequence[str], given: Path | None) -> KeyStore:
+def create_run_keys(state: Path, names: Sequence[str]) -> KeyStore:
     """Return the keys of a new run, and save them: its checkpoints hold messages signed with them.
 
     Args:
         state: folder of the run's checkpoints
-        given: folder with the user's keys, whose private keys are not copied; None for new keys
 
     Raises:
-        UsageError: E608 if the user's keys cannot be used
         CheckpointError: E509 if the file cannot be written
     """
-    keys = open_key_folder(given, names) if given else KeyStore.generate(names)
+    keys = KeyStore.generate(names)
     content = {
         "run_nonce": keys.ring.run_nonce,
         "public": {name: astuple(one) for name, one in keys.ring.public.items()},
@@ -44,11 +42,11 @@ def create_run_keys(state: Path, names: Sequence[str], given: Path | None) -> Ke
     return keys
 
 
-def load_run_keys(state: Path, given: Path | None) -> KeyStore:
-    """Return the keys with which a run was started; arguments as for `create_run_keys`.
+def load_run_keys(state: Path) -> KeyStore:
+    """Return the keys with which a run was started, from the folder of its checkpoints.
 
     Raises:
-        UsageError: E608 if they are lost, open to others, or not those in `given` any more
+        UsageError: E608 if they are lost or open to others
     """
     file = state / KEYS_FILE
     try:
@@ -60,11 +58,4 @@ def load_run_keys(state: Path, given: Path | None) -> KeyStore:
         raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(file), fix=fix) from None
     public = {name: PublicKeys(*pair) for name, pair in saved["public"].items()}
     ring = KeyRing(public, saved["run_nonce"])
-    if given is None and saved["private"]:
-        return KeyStore(ring, {name: PrivateKeys(*pair) for name, pair in saved["private"].items()})
-    keys = given and open_key_folder(given, public)
-    if not keys or keys.ring.public != public:
-        problem = "the run was started with other keys"
-        fix = "leave it and its files as they were, or start a new run"
-        raise UsageError(codes.INVALID_KEY_FILE, problem, where="security.keys", fix=fix)
-    return replace(keys, ring=ring)
+    return KeyStore(ring, {name: PrivateKeys(*pair) for name, pair in saved["private"].items()})

@@ -170,8 +170,7 @@ class RunPass:
             workers = tuple(tuple(group) for group in living if group)
         # an actor may work elsewhere
         folder = self.folder.absolute() / STATE_FOLDER
-        given = plan.scenario.security.keys
-        keys = load_run_keys(folder, given) if point else create_run_keys(folder, plan.names, given)
+        keys = load_run_keys(folder) if point else create_run_keys(folder, plan.names)
         factory = plan.make_participant_factory(self.previews, keys, on_cluster=self.on_cluster)
         if factory.settings.encrypt:
             self.show_status("messages are encrypted")

@@ -18,7 +18,6 @@ from p2pftl.errors import DataError, ScenarioError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
-from p2pftl.protocol.security.section import SecuritySection
 from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
 from p2pftl.scanner.simulator.section import check_devices
 from p2pftl.scenario.pretraining import measure_backbone, pin_scenario
@@ -339,7 +338,6 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
             attacks=(),
             device=None,
             arrivals=None,
-            security=SecuritySection(),
         )
     if not scenario.exchanges:
         training = replace(scenario.training, drift_correction=0.0)

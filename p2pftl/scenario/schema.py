@@ -145,7 +145,7 @@ class Scenario:
             null for none
         links: latency, bandwidth and faults of the links between twins
         live: when a live run starts, and the least duration of a round
-        security: keys with which messages are signed, and whether messages are encrypted
+        security: whether messages are encrypted
         twins: settings of the scanners that differ from the standard scanner, by twin
         kernels: reconstruction kernels besides soft, standard, lung and bone, by name
         incidents: events that disturb the run, such as crashes and link failures, with their times

@@ -18,10 +18,8 @@ pytest.importorskip("ray")
 
 import ray
 from ray.cluster_utils import Cluster
-from typer.testing import CliRunner
 
 from p2pftl import events
-from p2pftl.cli.main import app
 from p2pftl.errors import DataError
 from p2pftl.events import Event
 from p2pftl.simulation import processes
@@ -165,13 +163,11 @@ MessageCipher.open = note_message
 
 @pytest.mark.parametrize(
     ("security", "is_encrypted"),
-    [({}, True), ({"keys": "keys"}, True), ({"encrypt": "off"}, False)],
+    [({}, True), ({"encrypt": "off"}, False)],
 )
 def test_messages_between_actors_are_encrypted_by_default_and_the_digest_stays(
     cluster: Cluster, security: dict[str, str], is_encrypted: bool, tmp_path: Path
 ) -> None:
-    made = CliRunner().invoke(app, ["keys", "ct-01", "ct-02", "--out", str(tmp_path / "keys")])
-    assert made.exit_code == 0
     local = here(write_private_scenario(tmp_path / "plain"), out=tmp_path / "local")
     file, log = write_private_scenario(tmp_path, security=security), tmp_path / "messages.txt"
     with (tmp_path / "by_heart.py").open("a") as code:
