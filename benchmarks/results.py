@@ -20,10 +20,6 @@ from typing import Any
 from p2pftl.utils.cpu_count import count_usable_cores
 
 ROOT = Path(__file__).parents[1]
-MORE_IS_BETTER = ("_share", "faster", "_per_second", "percent")
-"""Endings of figures of which more is better; of all others less is."""
-UNITLESS = ("_floor", "_ideal", "_slope", "_share", "faster", "percent")
-"""Endings of figures without a unit: these can be compared between machines."""
 OUTCOMES = ("digest", "events")
 """Not figures, and not what a row is about either."""
 Row = Mapping[str, Any]
@@ -92,7 +88,7 @@ def figures(row: Row) -> dict[str, list[float]]:
 
 
 def identity(row: Row) -> tuple[tuple[str, Any], ...]:
-    """What a row is about, so that it can be found in other results."""
+    """What a row is about."""
     return tuple(
         sorted(
             (key, value)

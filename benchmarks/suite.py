@@ -27,8 +27,6 @@ from benchmarks.table import rounds_table
 from benchmarks.workload import Workload
 
 OTHERS = {
-    "conductor": ("--twins", "8", "64", "--events", "20000"),
-    "features": (),
     "precision": ("--backbones", "compact", "--turns", "4", "--seeds", "1"),
     "segmentation": (),
 }

@@ -226,10 +226,7 @@ TABLES: dict[str, Callable[[Sequence[Row]], str]] = {
     "peers": peers_table,
     "pacs_answer": others_table("pacs_answer"),
     "pacs_memory": others_table("pacs_memory", "seconds"),
-    **{
-        name: others_table(name)
-        for name in ("archive", "conductor", "features", "precision", "pretrained", "segmentation")
-    },
+    **{name: others_table(name) for name in ("archive", "precision", "pretrained", "segmentation")},
 }
 
 

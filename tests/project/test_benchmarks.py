@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import pkgutil
 import re
@@ -21,7 +20,7 @@ from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 import benchmarks
-from benchmarks import compare, features, floor, precision, pretrained, scale, segmentation, table
+from benchmarks import floor, precision, pretrained, scale, segmentation, table
 from benchmarks.nets import build, shared_state
 from benchmarks.results import environment
 from benchmarks.watch import watch
@@ -37,95 +36,8 @@ from tests.hub import require_hub_model
 from tests.project.test_docs import blocks
 
 ROOT = Path(__file__).parents[2]
-MACHINE = {"processor": "x", "cores": 2}
 LIBRARIES = {"measure", "nets", "precisions", "results", "watch", "workload"}
 COMMANDS = sorted({module.name for module in pkgutil.iter_modules(benchmarks.__path__)} - LIBRARIES)
-
-
-def result(machine: dict[str, Any] = MACHINE, **figures: Any) -> dict[str, Any]:
-    return {
-        "name": "suite",
-        "environment": machine,
-        "rows": [{"bench": "rounds", "twins": 8, "who": "p2pftl", **figures}],
-    }
-
-
-def compare_results(tmp_path: Path, old: dict[str, Any], new: dict[str, Any]) -> int:
-    for name, content in (("old", old), ("new", new)):
-        (tmp_path / name).write_text(json.dumps(content))
-    sys.argv = ["compare", str(tmp_path / "old"), str(tmp_path / "new")]
-    return compare.main()
-
-
-@pytest.fixture(autouse=True)
-def arguments(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "argv", [])
-
-
-# ---------------------------------------------------------------------- compare
-
-
-def test_compare_finds_a_planted_slowdown(tmp_path: Path) -> None:
-    assert (
-        compare_results(
-            tmp_path,
-            result(round_s=[1.0, 1.02, 0.98, 1.01, 0.99]),
-            result(round_s=[1.3, 1.32, 1.28, 1.31, 1.29]),
-        )
-        == 1
-    )
-
-
-def test_compare_ignores_noise_that_is_as_wide_as_the_difference(tmp_path: Path) -> None:
-    assert (
-        compare_results(
-            tmp_path,
-            result(round_s=[1.0, 0.7, 1.4, 1.3, 0.8]),
-            result(round_s=[1.2, 0.8, 1.5, 1.3, 0.9]),
-        )
-        == 0
-    )
-
-
-def test_compare_knows_of_which_figures_more_is_better(tmp_path: Path) -> None:
-    assert (
-        compare_results(
-            tmp_path,
-            result(actors_share=[0.95, 0.94, 0.96]),
-            result(actors_share=[0.7, 0.71, 0.69]),
-        )
-        == 1
-    )
-    assert (
-        compare_results(
-            tmp_path,
-            result(actors_share=[0.7, 0.71, 0.69]),
-            result(actors_share=[0.95, 0.94, 0.96]),
-        )
-        == 0
-    )
-
-
-def test_compare_leaves_seconds_of_another_machine_alone_and_looks_at_ratios(
-    tmp_path: Path,
-) -> None:
-    other = {"processor": "y", "cores": 64}
-    assert (
-        compare_results(
-            tmp_path, result(round_s=1.0, x_floor=1.0), result(other, round_s=9.0, x_floor=1.01)
-        )
-        == 0
-    )
-    assert (
-        compare_results(
-            tmp_path, result(round_s=1.0, x_floor=1.0), result(other, round_s=0.1, x_floor=1.5)
-        )
-        == 1
-    )
-
-
-def test_compare_says_when_there_is_nothing_in_common(tmp_path: Path) -> None:
-    assert compare_results(tmp_path, result(round_s=1.0), result(round_s=1.0) | {"rows": []}) == 2
 
 
 # ---------------------------------------------------------------------- the tables
@@ -262,12 +174,6 @@ def test_floor_and_p2pftl_do_the_same_arithmetic(tmp_path: Path) -> None:
             np.testing.assert_allclose(
                 tensor.numpy(), kept[key], rtol=1e-4, atol=1e-5, err_msg=f"{name} {key}"
             )
-
-
-@pytest.mark.parametrize("backbone", ["compact", "squeezenet1_1"])
-def test_features_are_measured_both_ways_with_equal_models(backbone: str) -> None:
-    rows = features.measure(backbone, twins=2, images=4, rounds=1)  # asserts it itself
-    assert [row["features"] for row in rows] == ["recomputed", "kept", "kept against recomputed"]
 
 
 def test_heads_count_only_if_all_are_there_equal_and_pooled() -> None:
