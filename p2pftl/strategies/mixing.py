@@ -9,13 +9,13 @@ import math
 from dataclasses import dataclass
 from typing import Annotated
 
-from annotated_types import Ge, Gt, Interval
+from annotated_types import Gt, Interval
 
 from p2pftl.protocol.interfaces import EdgeEnd
 
-FingerprintScale = Annotated[float, Ge(0.01)]
-"""At least 0.01: with a scale of 0, a scanner that does not use the others' 120 kV would be
-infinitely far from them.
+FINGERPRINT_SCALE = (0.4, 0.07, 0.15, 0.5, 1.0, 1.0)
+"""Unit of distance for each number of a fingerprint: about the step between neighbouring kernel
+groups (ln HU, 1/mm, 1/mm), from 1.5 to 2.5 mm slices, 20 kV and 1 HU of cupping.
 """
 
 
@@ -53,34 +53,19 @@ class Similarity:
 
     Attributes:
         tau: distance at which the similarity has fallen by 0.4
-        floor: similarity of the most different scanners
-        by_fingerprint: whether the similarity of the fingerprints counts
+        floor: similarity of the most different scanners; 1 ignores the fingerprints
         by_quality: whether the quality of the devices counts
-        scale: unit of distance for each number of the fingerprint, the same for all twins so that
-            both ends of an edge get the same weight; the default is about the step between
-            neighbouring kernel groups (ln HU, 1/mm, 1/mm), from 1.5 to 2.5 mm slices, 20 kV and
-            1 HU of cupping
     """
 
     tau: Annotated[float, Gt(0)] = 1.0
     floor: Annotated[float, Interval(gt=0, le=1)] = 0.2
-    by_fingerprint: bool = True
     by_quality: bool = True
-    scale: tuple[
-        FingerprintScale,
-        FingerprintScale,
-        FingerprintScale,
-        FingerprintScale,
-        FingerprintScale,
-        FingerprintScale,
-    ] = (0.4, 0.07, 0.15, 0.5, 1.0, 1.0)
 
     def weight(self, mine: EdgeEnd, peer: EdgeEnd) -> float:
-        similarity = quality = 1.0
-        if self.by_fingerprint:
-            similarity = self.fingerprint_similarity(
-                mine.device_status.fingerprint, peer.device_status.fingerprint
-            )
+        similarity = self.fingerprint_similarity(
+            mine.device_status.fingerprint, peer.device_status.fingerprint
+        )
+        quality = 1.0
         if self.by_quality:
             quality = min(mine.device_status.quality, peer.device_status.quality)
         return similarity * quality / (1.0 + max(mine.degree, peer.degree))
@@ -90,7 +75,7 @@ class Similarity:
         if not mine or not peer:
             return 1.0
         distance = math.fsum(
-            ((a - b) / unit) ** 2 for a, b, unit in zip(mine, peer, self.scale, strict=True)
+            ((a - b) / unit) ** 2 for a, b, unit in zip(mine, peer, FINGERPRINT_SCALE, strict=True)
         )
-        decay = math.exp(-distance / (2.0 * self.tau**2 * len(self.scale)))
+        decay = math.exp(-distance / (2.0 * self.tau**2 * len(FINGERPRINT_SCALE)))
         return self.floor + (1.0 - self.floor) * decay

@@ -126,7 +126,7 @@ def test_similarity_falls_with_the_distance_of_the_fingerprints_down_to_its_floo
     )
 
 
-def test_an_unknown_scanner_keeps_its_weight_and_both_halves_can_be_switched_off() -> None:
+def test_unknown_scanner_keeps_its_weight_and_both_halves_can_be_switched_off() -> None:
     known, unknown, doubtful = (
         EdgeEnd(2, DeviceStatus(BONE)),
         EdgeEnd(2),
@@ -134,11 +134,10 @@ def test_an_unknown_scanner_keeps_its_weight_and_both_halves_can_be_switched_off
     )
     plain = Metropolis().weight(known, unknown)
     assert Similarity().weight(known, unknown) == Similarity().weight(unknown, unknown) == plain
-    assert Similarity(by_fingerprint=False).weight(known, doubtful) == plain / 2
     assert Similarity(by_quality=False).weight(
         known, doubtful
     ) == plain * Similarity().fingerprint_similarity(BONE, SOFT)
-    assert Similarity(by_fingerprint=False, by_quality=False).weight(known, doubtful) == plain
+    assert Similarity(floor=1, by_quality=False).weight(known, doubtful) == plain
     assert Similarity(floor=1).weight(known, doubtful) == plain / 2
 
 
