@@ -124,12 +124,9 @@ class MetricSet:
     Attributes:
         metrics: the leading metric, then the two that are shown beside it, then the others, in the
             order of the columns of tables
-        recovery_key: key of the metric that decides whether a model is as good again as before a
-            change of its scanner; the leading metric if empty
     """
 
     metrics: tuple[Metric, ...] = ()
-    recovery_key: str = ""
 
     def __iter__(self) -> Iterator[Metric]:
         return iter(self.metrics)
@@ -166,11 +163,6 @@ class MetricSet:
         key = self.leading.tested_key
         return tuple(metric for metric in self.metrics if metric.tested_key == key)
 
-    @property
-    def recovery(self) -> Metric:
-        """The metric that decides whether a model is as good again as before."""
-        return self[self.recovery_key] if self.recovery_key else self.leading
-
     def extend(self, more: Iterable[Metric]) -> MetricSet:
         """Return a new set with `more` metrics at the end."""
         return replace(self, metrics=(*self.metrics, *more))
@@ -198,8 +190,7 @@ class MetricSet:
         if lead in tests:  # "accuracy" alone would be taken for the leading one
             first = replace(first, title=f"{first.title} on patients of all sites")
         figures = sorted([first, *added], key=lambda metric: metric.test != lead)
-        recovery_key = self.recovery_key or first.key
-        return replace(self, metrics=(*figures, *others), recovery_key=recovery_key)
+        return replace(self, metrics=(*figures, *others))
 
     def add_undeclared(self, scores: Mapping[str, Any]) -> MetricSet:
         """Return a set that also has the numbers in `scores` that are not declared.
@@ -289,10 +280,3 @@ def compute_metrics(
 def count_scored_images(scores: Mapping[str, Any], default: int) -> int:
     """Return the number of images in the confusion matrix of `scores`; without one, `default`."""
     return sum(map(sum, scores.get("confusion") or ())) or default
-
-
-def describe_model_flag(data: Mapping[str, Any]) -> str:
-    """Return the text of a log entry `model_flag`, with "rose" for an error that grew."""
-    text = str(data["text"])
-    rose = data.get("value", 0.0) > data.get("best", 0.0)
-    return text.replace(" fell from ", " rose from ") if rose else text

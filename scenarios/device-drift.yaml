@@ -12,7 +12,7 @@ training: {lr: 0.1, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sampl
 pace: {use: synchronous, deadline: 2}
 evaluate: {every: 10}
 
-device: {day_s: 1.2, history: 25, quarantine: true, adapt: 1}        # four device days a round; 25 days lived before the start
+device: {day_s: 1.2, history: 25, quarantine: true}                  # four device days a round; 25 days lived before the start
 arrivals: {rate: 2000, start: 1.0, keep: 1}                          # every patient is scanned anew about every two weeks
 mixing: similarity
 
@@ -22,9 +22,9 @@ incidents:
 variants:
   no-drift: {incidents: []}
   uniform: {mixing: metropolis}                        # neighbours count alike, the rest as above
-  heard: {device: {quarantine: false, adapt: 0}}       # phantom and service as above, but the learning does not listen
+  heard: {device: {quarantine: false}}       # phantom and service as above, but the learning does not listen
   unguarded:                 # nobody scans a phantom, nobody is quarantined, all neighbours count alike
-    device: {day_s: 1.2, history: 25, quarantine: false, adapt: 0}
+    device: {day_s: 1.2, history: 25, quarantine: false}
     mixing: metropolis
     incidents:
       - {kind: hu_drift, twin: ct-01, day: 20, rate: 0.5}

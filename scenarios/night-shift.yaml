@@ -40,4 +40,4 @@ incidents:
 variants:
   local: {method: local}
   fedavg: {method: fedavg, cloud: {wait: 60, deadline: 30}}
-  unguarded: {device: {quarantine: false, adapt: 0}}
+  unguarded: {device: {quarantine: false}}

@@ -66,7 +66,6 @@ def test_a_declaration_survives_being_written_down() -> None:
         assert back.metrics == spec.metrics.metrics
         assert [one["key"] for one in spec.metrics.to_list() if one["leads"]] == [back.leading.key]
         assert len(set(back.keys)) == len(back.metrics)
-        assert spec.metrics.recovery.key in back
 
 
 def test_an_unknown_task_is_summarized_and_reported_by_its_own_metrics(tmp_path: Path) -> None:

@@ -50,7 +50,6 @@ from p2pftl.strategies.pace import Synchronous
 from p2pftl.strategies.partners import AllNeighbours
 from p2pftl.strategies.robust import RobustAggregator
 from p2pftl.strategies.server.fedavg import FedAvg
-from p2pftl.tasks.detection.config import DETECTION_METRICS
 from p2pftl.utils.rng import make_generator
 from p2pftl.world.incidents import Crash, Join, Leave, Outage, Partition, SlowLink, SlowScanner
 from p2pftl.world.links import Link
@@ -89,7 +88,7 @@ class Pull:
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         held = len(data.cohorts.get("train", range(self.samples)))
-        return RoundWorkload(() if data.adapt else self.layout.names, held, held)
+        return RoundWorkload(self.layout.names, held, held)
 
     def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
@@ -260,7 +259,7 @@ class Ward:
 
     troubles: Mapping[str, tuple[Any, ...]] = field(default_factory=dict)
     scanners: Mapping[str, Any] = field(default_factory=dict)
-    coupling: Any = None
+    quarantine: bool = True
     arrivals: Any = None
     day_s: float = 1.0
     seed: int = 1
@@ -294,7 +293,7 @@ class Ward:
             if self.arrivals
             else None
         )
-        return DeviceLink(name, device, archive, self.coupling, metrics=DETECTION_METRICS)
+        return DeviceLink(name, device, archive, quarantine=self.quarantine)
 
 
 @dataclass(frozen=True)

@@ -79,9 +79,3 @@ class Scanner:
     def _select_optional(self) -> dict[str, float]:
         values = {name: float(getattr(self, name)) for name in OPTIONAL_SETTINGS}
         return {name: value for name, value in values.items() if value != getattr(Scanner, name)}
-
-    @property
-    def protocol(self) -> tuple[str, float, float, float]:
-        """What the header of an image says of its acquisition: kernel, kV, mA s, slice in mm."""
-        mas = round(self.mas * self.dose, 6)  # a dose that is changed and changed back is the same
-        return self.kernel, self.kvp, mas, self.slice_mm

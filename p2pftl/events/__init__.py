@@ -49,7 +49,6 @@ from p2pftl.events.run import RunPlanned as RunPlanned
 from p2pftl.events.run import StoppedEarly as StoppedEarly
 from p2pftl.events.run import TwinLost as TwinLost
 from p2pftl.events.run import TwinReported as TwinReported
-from p2pftl.events.scanner import AdaptationRound as AdaptationRound
 from p2pftl.events.scanner import DeviceChanged as DeviceChanged
 from p2pftl.events.scanner import DeviceLogged as DeviceLogged
 from p2pftl.events.scanner import StudiesArrived as StudiesArrived

@@ -71,14 +71,3 @@ class UpdateWithheld(Event):
 
     round: int
     reason: str
-
-
-@dataclass(frozen=True, kw_only=True)
-class AdaptationRound(Event):
-    """A twin trains only normalisation layers and head in this round.
-
-    Its device was changed and passes QA.
-    """
-
-    round: int
-    reason: str

@@ -41,8 +41,7 @@ class CurrentData:
 
     Attributes:
         version: number that identifies this data among those of the twin
-        cohorts: cohorts that replace the task's own, by split ("train", "validation")
-        adapt: whether to train only normalisation layers and head, and to share nothing
+        cohorts: cohorts that replace the task's own, by split, such as "train"
         shift: the drift correction: what local training is to add to the parameters, in equal parts
             after each step, float32 [size]; None for no correction
         retracts: whether a twin that withholds its updates must also take back its earlier
@@ -51,7 +50,6 @@ class CurrentData:
 
     version: int = 0
     cohorts: Mapping[str, Any] = field(default_factory=dict, compare=False)
-    adapt: bool = False
     shift: Vector | None = field(default=None, compare=False)
     retracts: bool = False
 

@@ -82,18 +82,6 @@ class Transfer(Protocol):
         return task_loss
 
 
-def plan_adaptation(layout: ParameterLayout) -> TrainingPlan:
-    """Return the plan for a twin whose scanner was changed on purpose.
-
-    It trains the normalisation layers, which adapt to the brightness and noise of the images, and
-    the head (Li et al. 2021), and shares nothing.
-    """
-    head = layout.depth - 1
-    entries = zip(layout.names, layout.kinds, layout.groups, strict=True)
-    trained = tuple(name for name, kind, group in entries if kind != "weight" or group == head)
-    return TrainingPlan((Phase(trained),), ())
-
-
 @dataclass(frozen=True)
 class Full(Transfer):
     """Train and share all parameters (FedAvg, D-PSGD)."""
@@ -167,21 +155,16 @@ class LastBlocks(PartialTransfer):
 
 @dataclass(frozen=True)
 class Trainable:
-    """The settings of a run that decide which parameters of its network can ever change.
-
-    Attributes:
-        adapts: whether twins may adapt to a changed scanner, see `plan_adaptation`
-    """
+    """The settings of a run that decide which parameters of its network can ever change."""
 
     transfer: Transfer = Full()
-    adapts: bool = False
 
     def list_names(self, layout: ParameterLayout) -> tuple[str, ...]:
         """Return the names of the tensors that belong in a twin's vector."""
         if not isinstance(self.transfer, PartialTransfer):
             return layout.names
-        plans = [self.transfer.plan(0, layout), *[plan_adaptation(layout)] * self.adapts]
-        return tuple(name for plan in plans for phase in plan.phases for name in phase.trained)
+        plan = self.transfer.plan(0, layout)
+        return tuple(name for phase in plan.phases for name in phase.trained)
 
 
 @dataclass(frozen=True)

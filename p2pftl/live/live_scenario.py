@@ -52,7 +52,6 @@ def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
         notes.append("privacy.randomness: set to system, because every member knows the seed")
     for key in {*SIMULATED_KEYS, *LOCAL_KEYS}:
         del values[key]
-    values["evaluate"]["recovery_threshold"] = None
     model = scenario.model
     if isinstance(model, PretrainedSpec) and model.hub_files:  # no site asks the hub
         config_file = model.config_file or model.hub_files[0]

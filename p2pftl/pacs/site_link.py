@@ -66,7 +66,7 @@ class SiteLink:
         self._used: frozenset[bytes] = frozenset()  # these, and what joined in a later round
         self._has_withheld = self._has_changed = self._has_news = False
         self._notes: list[str] = []
-        self._data = self._test = CurrentData()
+        self._data = CurrentData()
 
     def look(self) -> bool:
         """Read the index if it has changed, and return whether there is a reason for a cycle.
@@ -90,8 +90,7 @@ class SiteLink:
         studies, version = self._read(self._available), self._data.version + 1
         self._notes += [note for note in studies.notes if note not in self.studies.notes]
         self.studies, self._loaded, self._has_changed = studies, frozenset(self._available), True
-        self._test = CurrentData(version, studies.cohorts)
-        self._data = replace(self._test, retracts=self._data.retracts)
+        self._data = CurrentData(version, studies.cohorts, retracts=self._data.retracts)
         return True
 
     def begin_round(self, begins_cycle: bool) -> None:
@@ -129,7 +128,7 @@ class SiteLink:
         is_trusted = scanner.quality > 0 and not scanner.is_out_of_service
         return "" if is_trusted else f"{scanner.lifecycle}: {scanner.reason}"
 
-    def advance(self, t: float, round: int) -> list[events.Event]:
+    def advance(self, t: float) -> list[events.Event]:
         found: list[events.Event] = [
             events.Notice(t=t, twin=self.name, text=f"{self.name}: {note}") for note in self._notes
         ]
@@ -141,12 +140,6 @@ class SiteLink:
 
     def current_data(self) -> CurrentData:
         return self._data
-
-    def current_test(self) -> CurrentData:
-        return self._test
-
-    def record_scores(self, metrics: Mapping[str, Any], t: float, images: int = 0) -> None:
-        """Do nothing: the validation patients change, so a fall is no sign of a fault."""
 
     def save_state(self) -> dict[str, Any]:
         shared, later = map(_pack_digests, (self._shared, self._used - self._shared))

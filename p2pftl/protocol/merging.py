@@ -138,26 +138,24 @@ def score_twin_model(
     vector: Vector,
     data: CurrentData,
     settings: ProtocolSettings,
-    test: CurrentData,
 ) -> Iterator[Event]:
     """Score a twin's model on its own validation studies, then on the test images.
 
-    The scores on the test images of all sites also hold the metrics of the other test sets. Cohorts
-    in `test` replace those of the task.
+    The scores on the test images of all sites also hold the metrics of the other test sets.
 
     After the last round, also yield the predictions for each test image if the settings ask for
     them.
     """
     saves_predictions = settings.save_predictions and round + 1 >= settings.rounds
-    for split, studies in (("validation", data), ("test", test)):
-        metrics = drop_overflows(task.score(vector, split, studies, round))
+    for split in ("validation", "test"):
+        metrics = drop_overflows(task.score(vector, split, data, round))
         predictions, own_predictions = metrics.pop("answers", None), None
         known = {"own": metrics.pop("own_test", None)}
         comparison = metrics.pop("own_prior", None)
         for metric in settings.metrics if metrics else ():
             if metric.test and split == "test":
                 scores = known.get(metric.test) or task.score(
-                    vector, f"{metric.test}_test", studies, round
+                    vector, f"{metric.test}_test", data, round
                 )
                 metrics[metric.key] = drop_overflows(scores).get(metric.tested_key)
                 if metric.test == "own":

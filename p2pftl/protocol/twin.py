@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl import events
-from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
+from p2pftl.learning.interfaces import Task, TrainingDiverged
 from p2pftl.metrics import count_scored_images
 from p2pftl.params import gather_ranges
 from p2pftl.protocol import io
@@ -129,7 +129,7 @@ class Twin(TwinMemory):
         teachers = collect_teachers(started.teachers, started.shared_ranges, self.vector)
         options = {"teachers": teachers} if teachers else {}
         vector, number, data = self.vector, started.round, started.data
-        if self.drift and (recipe := self.settings.corrected) and not data.adapt:
+        if self.drift and (recipe := self.settings.corrected):
             data = replace(data, shift=self.drift.compute_shift(recipe, number, len(vector)))
         try:
             if self.privacy:
@@ -158,7 +158,7 @@ class Twin(TwinMemory):
         if number >= self.settings.rounds:
             self._retire(t)
             return
-        self._advance_device(t, number)
+        self._advance_device(t)
         data = self.get_data()
         work = self.task.workload(number, data)
         training = StartedTraining(number, data, tuple(self.recent_teachers), self.shared_ranges)
@@ -168,8 +168,7 @@ class Twin(TwinMemory):
         cost = self.settings.relative_training_cost(teachers)
         self.emit(io.StartTraining(number, has_samples, work.samples, cost))
         self.recent_teachers = []
-        if not data.adapt:
-            self.change_shared_ranges(self.task.layout.ranges(work.shared))
+        self.change_shared_ranges(self.task.layout.ranges(work.shared))
         self.current_round = RoundState(
             number,
             degree=0,
@@ -297,7 +296,7 @@ class Twin(TwinMemory):
         current = self.get_round()
         if self.device_link is None:
             return
-        self._advance_device(t, current.number)
+        self._advance_device(t)
         current.device_status = self.device_link.device_status
         reason = self.device_link.withholding_reason
         if reason:
@@ -354,16 +353,12 @@ class Twin(TwinMemory):
             self.exchange.aggregate(t)
 
     def _score_model(self, t: float, round: int) -> None:
-        link = self.device_link
-        test = link.current_test() if link else CurrentData()
         for event in score_twin_model(
-            self.name, t, round, self.task, self.vector, self.get_data(), self.settings, test
+            self.name, t, round, self.task, self.vector, self.get_data(), self.settings
         ):
             if isinstance(event, events.Scored) and event.split == "validation":
                 images = count_scored_images(event.metrics, self.description.get("validation", 0))
                 self._update_best_model(event, images)
-                if link:
-                    link.record_scores(event.metrics, t, images)
             self.emit(event)
 
     def _is_in_step(self) -> bool:
@@ -387,8 +382,8 @@ class Twin(TwinMemory):
             )
         )
 
-    def _advance_device(self, t: float, number: int) -> None:
-        self._outputs += self.device_link.advance(t, number) if self.device_link else []
+    def _advance_device(self, t: float) -> None:
+        self._outputs += self.device_link.advance(t) if self.device_link else []
 
     def _send(self, header: MessageHeader, payload: Bytes, patience: float = math.inf) -> int:
         """Number and send one message, and return its number."""

@@ -81,17 +81,11 @@ class ScannerLink(Protocol):
     def withholding_reason(self) -> str:
         """Why the twin must not send its update in this round; empty if it may."""
 
-    def advance(self, t: float, round: int) -> list[Event]:
+    def advance(self, t: float) -> list[Event]:
         """Catch up with the scanner, and return the events to report, all with time `t`."""
 
     def current_data(self) -> CurrentData:
-        """Return the studies to train on; the same object as before if nothing changed."""
-
-    def current_test(self) -> CurrentData:
-        """Return the test patients, if they are not those of the task."""
-
-    def record_scores(self, metrics: Mapping[str, Any], t: float, images: int = 0) -> None:
-        """Take note of an evaluation on so many validation images."""
+        """Return the present studies; the same object as before if nothing changed."""
 
     def save_state(self) -> dict[str, Any]:
         """Return the state as plain values, for `restore_state`."""

@@ -71,7 +71,6 @@ class PlanFacts:
     attack_script: Sequence[str] = ()
     robustness: Mapping[str, Sequence[str]] = field(default_factory=dict)
     secure_aggregation: Plain = field(default_factory=dict)
-    recovery: Plain = field(default_factory=dict)
     dp_sgd: Plain = field(default_factory=dict)
     privacy: Any = None
     live: Plain | None = None

@@ -264,8 +264,6 @@ def _summarize_device(scanner: ScannerState) -> SummaryDict:
         "images": scanner.images_arrived,
         "left_out": scanner.images_left_out,
         "withheld": scanner.updates_withheld,
-        "flag": scanner.model_flag or None,
-        "flags": scanner.flag_count,
     }
 
 

@@ -103,7 +103,6 @@ def _format_closing_lines(
             f"{title} {prior['without'][key]:.3f} / {prior['with'][key]:.3f}"
             for key, title in (("accuracy", "accuracy"), ("rare_sensitivity", "rarer classes"))
         )
-    yield from _describe_recoveries(folder, outcome)
     if "privacy" in document:
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
     if "secure_aggregation" in document:
@@ -132,18 +131,6 @@ def _format_closing_lines(
         *records.list_findings(),
     )
     yield from (f"note {note}" for note in notes if note)
-
-
-def _describe_recoveries(folder: Path, outcome: PassOutcome) -> list[str]:
-    """Say when answers were trustworthy after each change of a scanner, if the scenario asks."""
-    from p2pftl.results import history, record
-    from p2pftl.results.recovery import list_recoveries
-
-    plan = outcome.summary.last_state.plan
-    if plan is None or "recovery" not in plan.facts:
-        return []
-    past = history.build_history(record.read_events(folder / record.EVENTS_FILE))
-    return [recovery.describe() for recovery in list_recoveries(past)]
 
 
 def repeat_status(folder: Path) -> int:

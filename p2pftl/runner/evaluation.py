@@ -30,8 +30,8 @@ def collect_answers(
     for name in twins if plan.has_common_classifier else ():
         if not is_evaluated(name, state):
             continue
-        # Twins with one model give the same answers, unless each scans the test patients anew.
-        model = name if _rescans_test(plan) else state.rows[name].model or name
+        # Twins with one model give the same answers.
+        model = state.rows[name].model or name
         if model in known:
             query = ModelQuery(
                 partial(choose_threshold, plan.threshold_rule, plan.last_round), False
@@ -100,14 +100,13 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         sites = [own.get(sample.patient, "") for sample in samples]
     keys = [f"{site} {sample.patient}" for site, sample in zip(sites, samples, strict=True)]
     subgroups = {"site": sites}
-    if not _rescans_test(plan):
-        acquisitions = [sample.acquisition for sample in samples]
-        subgroups["vendor"] = [text.partition(" ")[0] for text in acquisitions]
-        subgroups["kernel"] = acquisitions  # its name means something only with the vendor
-        subgroups["scanner"] = [s.scanner * (s.scanner != s.acquisition) for s in samples]
-        pairs = {*zip(sites, subgroups["scanner"], strict=True)}
-        if len(pairs) == len({*sites}) == len({*subgroups["scanner"]}):
-            del subgroups["scanner"]  # the same groups as the sites
+    acquisitions = [sample.acquisition for sample in samples]
+    subgroups["vendor"] = [text.partition(" ")[0] for text in acquisitions]
+    subgroups["kernel"] = acquisitions  # its name means something only with the vendor
+    subgroups["scanner"] = [s.scanner * (s.scanner != s.acquisition) for s in samples]
+    pairs = {*zip(sites, subgroups["scanner"], strict=True)}
+    if len(pairs) == len({*sites}) == len({*subgroups["scanner"]}):
+        del subgroups["scanner"]  # the same groups as the sites
     positive, is_assumed = plan.positive_class or (None, False)
     return HeldOutSet(
         _count_flow(plan),
@@ -141,7 +140,3 @@ def _count_flow(plan: Plan) -> dict[str, Any]:
         }
     usable, *used = (part["images"] for part in flow.values())
     return flow | {"unused": max(0, usable - sum(used))}
-
-
-def _rescans_test(plan: Plan) -> bool:
-    return bool(plan.scenario.arrivals and plan.scenario.arrivals.rescan_test)

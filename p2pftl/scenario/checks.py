@@ -246,11 +246,6 @@ def _check_plain_keys(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[C
         if scenario.data.permuted_labels and getattr(scenario, key) is not None:
             problem = "does not work with data.permuted_labels, which is for a fixed set of studies"
             yield Conflict(key, problem, "leave one of them out")
-    rescans = scenario.device and scenario.arrivals and scenario.arrivals.rescan_test
-    if scenario.evaluate.recovery_threshold is not None and not rescans:
-        problem = "the test images do not show a change of a scanner"
-        fix = "add `device: {}` and `arrivals: {rescan_test: true}`"
-        yield Conflict("evaluate.recovery_threshold", problem, fix)
 
 
 def _check_aggregator(scenario: Scenario) -> Iterator[Conflict]:

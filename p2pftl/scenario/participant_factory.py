@@ -277,14 +277,12 @@ class ParticipantFactory:
             return None
         from p2pftl.protocol.device_link import DeviceLink
         from p2pftl.scanner.simulator.device import SimulatedScanner
-        from p2pftl.synthetic.rescanned_test import RescannedTest
         from p2pftl.synthetic.study_stream import StudyArchive
 
         scanner, seed = self.scanners[name], self.settings.seed
         faults = self.world.device_faults(name)
-        device = coupling = None
+        device = None
         if scenario.device is not None:
-            coupling = scenario.device.coupling
             device = SimulatedScanner.new(
                 name,
                 seed=seed,
@@ -301,10 +299,8 @@ class ParticipantFactory:
             name, seed, self.shards[name], self.source, cohorts, scanner, scenario.arrivals,
             scanner_changes=scanner_changes, preview_folder=self.previews,
         )  # fmt: skip
-        test = None
-        if scenario.arrivals and scenario.arrivals.rescan_test:
-            test = RescannedTest(name, seed, self.shards[name], self.source, cohorts["test"])
-        return DeviceLink(name, device, archive, coupling, metrics=self.settings.metrics, test=test)
+        quarantine = scenario.device is not None and scenario.device.quarantine
+        return DeviceLink(name, device, archive, quarantine=quarantine)
 
     def _permute_labels(self, name: str, cohort: Cohort) -> Cohort:
         """Return the cohort with the classes numbered as the twin does."""

@@ -146,17 +146,10 @@ class Plan(CostedFederation):
             **describe_attacks(scenario),
             **describe_robustness(scenario, self.topology, labels if has_common_classes else None),
             **describe_secure_aggregation(self.settings, self.topology, self.shards),
-            **self._describe_recovery_threshold(),
             **describe_privacy(self.privacy, self.catalogue.group),
         }
 
     # ------------------------------------------------------------------ parts of the facts
-
-    def _describe_recovery_threshold(self) -> dict[str, Any]:
-        limit, device = self.scenario.evaluate.recovery_threshold, self.scenario.device
-        if limit is None or device is None:
-            return {}
-        return {"recovery": {"limit": limit, "day_s": device.day_s}}
 
     def _describe_model(self) -> dict[str, Any]:
         scenario = self.scenario

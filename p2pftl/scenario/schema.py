@@ -278,7 +278,7 @@ class Scenario:
     @property
     def trainable(self) -> Trainable:
         """The settings that decide which parameters of the network can ever change."""
-        return Trainable(self.transfer, adapts=bool(self.device and self.device.adapt))
+        return Trainable(self.transfer)
 
     @property
     def filters_updates(self) -> bool:

@@ -77,8 +77,6 @@ class EvaluateSection:
         every: number of rounds from one evaluation to the next
         lead: patients whose test result comes first and chooses the weakest twin: those of "all"
             sites, each site's "own", or those of a site that is "left_out" of training
-        recovery_threshold: worst value of the leading test metric at which answers are trustworthy;
-            the run then tells how many days after a change of its protocol a twin reached it
         positive_class: of two classes the one to be found; null for the one beside a class like
             "normal", else the second
         threshold: probability above which a model predicts the positive class, or "youden" for the
@@ -90,7 +88,6 @@ class EvaluateSection:
 
     every: Annotated[int, Ge(1)] = 1
     lead: Literal["all", "own", "left_out"] = "all"
-    recovery_threshold: float | None = None
     positive_class: str | None = None
     threshold: Annotated[float, Gt(0), Lt(1)] | Literal["youden"] | None = None
     sensitivity: Annotated[float, Gt(0), Le(1)] | None = None

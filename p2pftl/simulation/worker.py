@@ -280,8 +280,7 @@ class Worker:
 def query_twin_models(twin: Twin, query: ModelQuery[T]) -> list[T]:
     """Call `query` with a twin's last model, and with its best one if it has one."""
     last, best = twin.vector, twin.best_vector if query.with_best else None
-    data, link = twin.get_data(), twin.device_link
-    data = replace(data, cohorts={**data.cohorts, **(link.current_test().cohorts if link else {})})
+    data = twin.get_data()
     result = query.compute(twin.task, last, data)
     if best is None:
         return [result]

@@ -16,11 +16,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import numpy as np
 from annotated_types import Ge, Interval
@@ -29,7 +29,6 @@ from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.split import majority_label
 from p2pftl.errors import DataError
-from p2pftl.plugins.requirements import Conflict
 from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 from p2pftl.synthetic.reacquisition import AcquiredStudy, Pixels, reacquire_patient
 from p2pftl.utils.rng import make_generator
@@ -50,19 +49,11 @@ class Arrivals:
         start: fraction of the patients of each class that have a study when the run begins, at
             least one patient
         keep: number of studies per patient to train on, the newest ones
-        rescan_test: test each twin on the test patients as its own scanner shows them now, so that
-            the test metrics feel a change of kernel, dose, voltage or slices
     """
 
     rate: Annotated[float, Interval(gt=0, le=1e6)] = 4.0
     start: Annotated[float, Interval(gt=0, le=1)] = 0.5
     keep: Annotated[int, Ge(1)] = 1
-    rescan_test: bool = False
-
-    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
-        if self.rescan_test and type(scenario.data.source).load_anatomy is DataSource.load_anatomy:
-            fix = "use synthetic_ct or synthetic_emphysema"
-            yield Conflict("arrivals.rescan_test", "existing images cannot be scanned anew", fix)
 
 
 @dataclass(frozen=True)
@@ -128,7 +119,6 @@ class StudyArchive:
         initial_cohorts: "train" and "validation" -> cohort of the initial studies
         studies: patient key -> studies, oldest first
         next_arrival: virtual time of the next study in s, infinite if there is none
-        required_protocol: only studies with this `Scanner.protocol` are selected; None for all
     """
 
     def __init__(
@@ -170,7 +160,6 @@ class StudyArchive:
         self.studies: dict[str, list[AcquiredStudy]] = {
             key: [INITIAL_STUDY] if key in initial else [] for key in self.patients
         }
-        self.required_protocol: tuple[Any, ...] | None = None
         self.arrival_count = self._next_number = 0
         self.next_arrival = self._draw_next_arrival(0.0)
         self._patient_queue = _PatientQueue(self.patients, initial, seed, name)
@@ -261,15 +250,10 @@ class StudyArchive:
                 usable = (
                     study
                     for study in reversed(self.studies[key])
-                    if (study.number < 0 or not is_quarantined(study.acquired_at))
-                    and self._has_required_protocol(study)
+                    if study.number < 0 or not is_quarantined(study.acquired_at)
                 )
                 selected += reversed([(key, study) for study in islice(usable, keep)])
         return tuple(selected)
-
-    def _has_required_protocol(self, study: AcquiredStudy) -> bool:
-        scanner = self.usual_scanner if study.number < 0 else study.scanner
-        return self.required_protocol in (None, scanner.protocol)
 
     def _count_quarantined_images(self, selected: Mapping[str, StudyList]) -> int:
         """Count the images that would be selected without a quarantine, but are not."""

@@ -26,7 +26,7 @@ from p2pftl.learning.training_loop import (
     TrainingResult,
     train_network,
 )
-from p2pftl.learning.transfer import TrainingPlan, Transfer, plan_adaptation
+from p2pftl.learning.transfer import TrainingPlan, Transfer
 from p2pftl.params import ParameterLayout, Vector, count_elements
 
 
@@ -152,8 +152,6 @@ class LocalTask:
 
     def training_plan(self, round: int, data: CurrentData) -> TrainingPlan:
         """Return which parameters `round` trains and shares."""
-        if data.adapt:
-            return plan_adaptation(self.layout)
         return self.transfer.plan(round, self.layout)
 
     def cohort(self, split: str, data: CurrentData) -> Any:

@@ -71,10 +71,8 @@ def test_a_saved_state_keeps_the_memory_of_the_device_link_and_none_where_there_
     kept = {
         "t": -math.inf,
         "told": ("active", 1.0, "pass"),
-        "accuracy": None,
-        "adapting": False,
         "head": "0f",
-        "left": -1,
+        "arrived": 3,
     }
     for device_link in (kept, None):
         state = TwinState(1, 0, "o", 0, (), EMPTY_VECTOR, (), 0.0, 1.0, {}, None, {}, device_link)

@@ -18,14 +18,13 @@ from p2pftl import events as facts
 from p2pftl.data.cohort import Cohort, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.errors import CheckpointError
-from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.learning.interfaces import CurrentData, RoundWorkload
-from p2pftl.protocol.device_link import MIN_BASELINE_PHANTOMS, DeviceLink, ProtocolChangeDetector
+from p2pftl.params import Vector
+from p2pftl.protocol.device_link import DeviceLink
 from p2pftl.protocol.interfaces import DeviceStatus, EdgeEnd
 from p2pftl.protocol.settings import CloudSettings
 from p2pftl.protocol.transport.messages import MESSAGE_PREFIX, MessageHeader
 from p2pftl.scanner.simulator.faults import ScheduledFault
-from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.local import LocalExecutor
@@ -99,6 +98,19 @@ def test_a_device_that_fails_is_told_from_the_first_sign_to_its_return(outcome: 
     )
 
 
+class Counting(Pull):
+    """Gives the share of the eight training images that it has as its score."""
+
+    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+        return {"accuracy": len(data.cohorts.get("train", ())) / 8}
+
+
+def test_twin_is_tested_with_its_present_studies(tmp_path: Path) -> None:
+    outcome = play(felt(3, task=Counting), tmp_path)
+    *_, last = (event for event in select_events(outcome, facts.Scored) if event.split == "test")
+    assert last.metrics["accuracy"] == select_events(outcome, facts.StudiesArrived)[-1].held / 8
+
+
 def test_the_log_of_a_device_is_told_whole_once_and_in_order(outcome: Outcome) -> None:
     for twin in FOUR.names:
         entries = [
@@ -151,14 +163,14 @@ def test_studies_of_the_quarantine_window_are_left_out_and_both_facts_are_told(
 def test_no_study_of_the_window_is_learnt_from_again_and_scans_go_on_afterwards() -> None:
     device_link, never = (
         ward(troubles=BROKEN)("ct-02"),
-        ward(troubles=BROKEN, coupling=DeviceLearningConfig(quarantine=False))("ct-02"),
+        ward(troubles=BROKEN, quarantine=False)("ct-02"),
     )
     for one in (device_link, never):
-        one.advance(0.0, 0)
+        one.advance(0.0)
         assert one.current_data() is one.current_data()
     for t in (1.9, 2.5, 9.0):
         for one in (device_link, never):
-            one.advance(t, 1)
+            one.advance(t)
             one.current_data()
     used = [
         study.acquired_at
@@ -168,9 +180,7 @@ def test_no_study_of_the_window_is_learnt_from_again_and_scans_go_on_afterwards(
     assert used
     assert not [at for at in used if 1.0 <= at < 6.0]
     assert never.archive.quarantined_images == 0
-    assert not [
-        event for event in never.advance(30.0, 2) if isinstance(event, facts.StudiesWithdrawn)
-    ]
+    assert not [event for event in never.advance(30.0) if isinstance(event, facts.StudiesWithdrawn)]
 
 
 def test_a_withheld_update_is_neither_merged_nor_waited_for(
@@ -258,7 +268,7 @@ def test_with_quarantine_switched_off_quality_still_shows_and_the_mixing_alone_d
         outcome = play(
             felt(
                 12,
-                device_link=ward(troubles=BROKEN, coupling=DeviceLearningConfig(quarantine=False)),
+                device_link=ward(troubles=BROKEN, quarantine=False),
                 mixing=mixing,
             ),
             tmp_path,
@@ -404,8 +414,8 @@ def test_images_change_with_their_scanner_even_if_its_phantoms_do_not_show_it() 
     calm, odd = watered(ward()), watered(ward(troubles=misleading))
     shifts = []
     for t in (0.0, 1.9, 6.0, 12.0):
-        odd.advance(t, int(t))
-        calm.advance(t, int(t))
+        odd.advance(t)
+        calm.advance(t)
         assert not odd.withholding_reason
         seen, usual = (
             device_link.current_data().cohorts["train"].pixels.astype(float).mean()
@@ -420,139 +430,11 @@ def test_images_change_with_their_scanner_even_if_its_phantoms_do_not_show_it() 
 # ---------------------------------------------------------------------- a device that changes
 
 
-def test_a_passing_software_change_triggers_adaptation_and_a_careful_return(tmp_path: Path) -> None:
-    device_link = Ward(troubles=UPGRADED, coupling=DeviceLearningConfig(adapt=3))
-    outcome = play(felt(device_link=device_link), tmp_path)
-    adapted = select_events(outcome, facts.AdaptationRound)
-    assert [event.round for event in adapted] == list(range(adapted[0].round, adapted[0].round + 3))
-    assert {event.reason for event in adapted} == {"noise, noise texture, sharpness changed"}
-    assert adapted[0].t > 3.0, "two phantoms"
-    assert rounds_of(select_events(outcome, facts.UpdateWithheld)) == rounds_of(adapted)
-    qualities = [
-        event.quality
-        for event in select_events(outcome, facts.DeviceChanged)
-        if event.t >= adapted[0].t
-    ]
-    assert qualities == [0.0, 0.5, 1.0]
+def test_software_upgrade_that_passes_qa_withholds_nothing(tmp_path: Path) -> None:
+    outcome = play(felt(device_link=Ward(troubles=UPGRADED)), tmp_path)
+    assert select_events(outcome, facts.DeviceChanged)[-1].lifecycle == "baseline"
     assert not outcome.of(facts.StudiesWithdrawn)
-    assert {event.twin for event in outcome.of(facts.AdaptationRound)} == {"ct-02"}
-
-
-def test_adaptation_can_be_switched_off(tmp_path: Path) -> None:
-    outcome = play(
-        felt(device_link=Ward(troubles=UPGRADED, coupling=DeviceLearningConfig(adapt=0))), tmp_path
-    )
-    assert not outcome.of(facts.AdaptationRound)
     assert not outcome.of(facts.UpdateWithheld)
-
-
-FAULTS = {
-    "hu_step": {"hu": 8.0},
-    "hu_drift": {"rate": 2.0},
-    "gain_drift": {"rate": 0.002},
-    "ring": {"hu": 8.0},
-    "cupping": {"hu": 14.0},
-    "tube_wear": {"share": 1.2},
-    "tube_failure": {},
-    "missed_qa": {},
-}
-
-
-@pytest.mark.parametrize("kind", FAULTS)
-def test_a_fault_and_its_repair_never_adapt_the_model(kind: str) -> None:
-    device_link = Ward(troubles={"ct-02": (ScheduledFault(kind, 27, params=FAULTS[kind]),)})(
-        "ct-02"
-    )
-    told = [event for day in range(20) for event in device_link.advance(float(day), day)]
-    assert not [event for event in told if isinstance(event, facts.AdaptationRound)]
-    assert (
-        kind in ("tube_wear", "ring")
-        or [event for event in told if isinstance(event, facts.DeviceChanged)][1:]
-    )
-
-
-def test_a_fault_during_adaptation_breaks_it_off_and_it_begins_anew_when_the_device_is_sound() -> (
-    None
-):
-    troubles = (*UPGRADED["ct-02"], ScheduledFault("hu_step", 29, params={"hu": 9.0}))
-    device_link = Ward(troubles={"ct-02": troubles}, coupling=DeviceLearningConfig(adapt=4))(
-        "ct-02"
-    )
-    begun = 0
-    for half in range(24):
-        begun += [type(event) for event in device_link.advance(half / 2, half)].count(
-            facts.AdaptationRound
-        )
-        device_link.record_scores({"accuracy": 0.8}, half / 2)
-        state = device_link.device.log.state
-        if device_link.device.log.state.lifecycle in ("quarantined", "maintenance", "verifying"):
-            assert device_link.withholding_reason
-            assert device_link.device_status.quality == 0
-            if state.get("lifecycle.since") < half / 2:
-                assert not device_link.adapting
-        assert device_link.current_data().adapt == device_link.adapting
-    assert device_link.change == ""
-    assert 4 < begun < 8, "begun, broken off, begun anew"
-    assert device_link.device.log.state.lifecycle in ("baseline", "active")
-
-
-def test_the_careful_return_lasts_until_the_model_is_as_good_as_before() -> None:
-    device_link = Ward(troubles=UPGRADED, coupling=DeviceLearningConfig(recovery_tolerance=0.02))(
-        "ct-02"
-    )
-    scores = {"before": 0.9, "after": 0.8, "nearly": 0.885}
-    for round in range(4):
-        device_link.advance(float(round), round)
-        device_link.record_scores(
-            {"accuracy": scores["before" if not device_link.adapting else "after"]}, float(round)
-        )
-    assert device_link.adapting
-    device_link.advance(4.0, 4)
-    assert device_link.device_status.quality == 0.5
-    device_link.record_scores({"accuracy": scores["after"]}, 4.0)
-    assert device_link.device_status.quality == 0.5
-    device_link.record_scores({"accuracy": scores["nearly"]}, 4.0)
-    assert device_link.device_status.quality == 1.0
-
-
-def mark(*values: float) -> tuple[float, ...]:
-    return (*values, 0.2)
-
-
-USUAL = (1.74, 0.35, 0.51, 1.6, 6.0)
-
-
-def test_the_scatter_of_days_is_rarely_taken_for_a_change() -> None:
-    false_alarms = 0
-    for seed in range(50):
-        detector = ProtocolChangeDetector()
-        scatter = np.random.default_rng(seed).normal(size=(100, 5)) * [0.035, 0.002, 0.0006, 0, 0]
-        false_alarms += sum(
-            bool(detector.add_phantom(mark(*(USUAL + day)), True)) for day in scatter
-        )
-    assert false_alarms <= 1  # of 5000 days
-
-
-@pytest.mark.parametrize(("place", "by"), [(0, 0.3), (1, 0.07), (2, -0.14), (3, 0.5), (4, -1.0)])
-def test_only_two_passing_phantoms_in_a_row_make_a_change(place: int, by: float) -> None:
-    changed = list(USUAL)
-    changed[place] += by
-    usual, other = mark(*USUAL), mark(*changed)
-
-    def after(*days: tuple[tuple[float, ...], bool]) -> list[bool]:
-        watch = ProtocolChangeDetector([usual] * MIN_BASELINE_PHANTOMS)
-        return [bool(watch.add_phantom(*day)) for day in days]
-
-    assert after((other, True), (other, True), (other, True)) == [False, True, False]
-    assert after((other, True), (usual, True), (other, True)) == [False] * 3
-    assert after((other, True), (other, False), (other, True)) == [False] * 3
-    assert after((other, False), (other, False), (other, False)) == [False] * 3
-    assert after((other, True), ((), True), (other, True)) == [False] * 3
-
-
-def test_uneven_images_are_a_fault_and_no_change() -> None:
-    watch, uneven = ProtocolChangeDetector([mark(*USUAL)] * MIN_BASELINE_PHANTOMS), (*USUAL, 4.0)
-    assert not [day for day in range(9) if watch.add_phantom(uneven, True)]
 
 
 # ---------------------------------------------------------------------- crash and revival
@@ -568,24 +450,21 @@ def test_a_device_link_resumed_from_its_memory_goes_on_with_the_same_events(at: 
     troubles = {
         "ct-02": (*BROKEN["ct-02"], ScheduledFault("kvp_change", 33, params={"kvp": 100.0}))
     }
-    made = Ward(troubles=troubles, coupling=DeviceLearningConfig(adapt=2))
+    made = Ward(troubles=troubles)
     whole, times = made("ct-02"), [0.4 * k for k in range(40)]
-    for round, t in enumerate(t for t in times if t <= at):
-        whole.advance(t, round)
-        whole.record_scores({"accuracy": 0.7}, t)
+    for t in (t for t in times if t <= at):
+        whole.advance(t)
     saved = msgpack.unpackb(msgpack.packb(whole.save_state()))
     revived = made("ct-02")
     revived.restore_state(saved)
-    for round, t in enumerate(times):
+    for t in times:
         if t > at:
-            assert plain(whole.advance(t, round)) == plain(revived.advance(t, round))
+            assert plain(whole.advance(t)) == plain(revived.advance(t))
             assert (whole.device_status, whole.withholding_reason) == (
                 revived.device_status,
                 revived.withholding_reason,
             )
             assert whole.current_data() == revived.current_data()
-            for one in (whole, revived):
-                one.record_scores({"accuracy": 0.7}, t)
     assert whole.save_state() == revived.save_state()
 
 
@@ -593,11 +472,11 @@ def test_a_resumed_device_link_has_the_studies_it_had() -> None:
     made = ward(troubles=BROKEN)
     whole, revived = made("ct-02"), made("ct-02")
     for t in (0.0, 0.7, 1.9, 2.6):
-        whole.advance(t, 0)
+        whole.advance(t)
         whole.current_data()
     revived.restore_state(whole.save_state())
     for t in (2.6, 7.0):
-        assert plain(whole.advance(t, 1)) == plain(revived.advance(t, 1))
+        assert plain(whole.advance(t)) == plain(revived.advance(t))
         for part in ("train", "validation"):
             one, other = (
                 device_link.current_data().cohorts[part] for device_link in (whole, revived)
@@ -608,7 +487,7 @@ def test_a_resumed_device_link_has_the_studies_it_had() -> None:
 
 def test_another_life_is_not_resumed() -> None:
     whole = ward(troubles=BROKEN)("ct-02")
-    whole.advance(3.0, 4)
+    whole.advance(3.0)
     for other in (
         ward(),
         ward(troubles=BROKEN, arrivals=Arrivals(rate=5_000)),
@@ -690,14 +569,14 @@ def test_a_round_without_any_training_sample_does_not_train_and_still_gossips(
 def test_a_device_link_of_nothing_changes_nothing(tmp_path: Path) -> None:
     with_, without = (
         play(toy(FOUR, rounds=6, rate=0.3, device_link=device_link), tmp_path)
-        for device_link in (partial(DeviceLink, metrics=CLASSIFICATION_METRICS), None)
+        for device_link in (partial(DeviceLink), None)
     )
     assert with_.digest == without.digest
 
 
 def test_studies_can_arrive_where_no_device_is_known() -> None:
-    device_link = DeviceLink("ct-01", None, ward()("ct-01").archive, metrics=CLASSIFICATION_METRICS)
-    (arrived,) = device_link.advance(5.0, 0)
+    device_link = DeviceLink("ct-01", None, ward()("ct-01").archive)
+    (arrived,) = device_link.advance(5.0)
     assert isinstance(arrived, facts.StudiesArrived)
     assert arrived.held == len(device_link.current_data().cohorts["train"])
     assert device_link.device_status == DeviceStatus()
@@ -707,7 +586,7 @@ def test_studies_can_arrive_where_no_device_is_known() -> None:
 def test_a_device_that_was_just_installed_is_not_merged_before_its_first_days() -> None:
     device_link = Ward()("ct-01")
     device_link.device.config = replace(device_link.device.config, history=0)
-    logged, changed = device_link.advance(0.0, 0)
+    logged, changed = device_link.advance(0.0)
     assert isinstance(logged, facts.DeviceLogged)
     assert (changed.lifecycle, changed.quality) in (("commissioning", 0.0), ("baseline", 1.0))
 
@@ -785,7 +664,7 @@ def test_weight_falls_with_the_difference_that_the_phantoms_of_two_scanners_show
     signs = {}
     for name in SCANNERS:
         device_link = made(name)
-        device_link.advance(0.0, 0)
+        device_link.advance(0.0)
         signs[name] = device_link.device_status
     weight = {
         name: Similarity().weight(EdgeEnd(2, signs["ct-01"]), EdgeEnd(2, signs[name]))

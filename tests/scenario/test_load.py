@@ -137,7 +137,6 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("incidents", "[{kind: crash, twin: ct-01, at: ^-1}]", "E118", "must be >= 0"),
         ("device", "{day_s: ^0}", "E118", "must be >= 0.001"),
         ("device", "{history: ^-1}", "E118", "must be >= 0"),
-        ("device", "{recovery_tolerance: ^2}", "E118", "must be <= 1"),
         ("device", "{^histroy: 3}", "E109", "did you mean history?"),
         ("device", "{qa: {limits: {^mean: 3}}}", "E109", "did you mean mean_hu?"),
         ("device", "{qa: {repeats: ^0}}", "E118", "must be > 0"),
@@ -314,7 +313,7 @@ def test_twins_have_no_device_and_no_arrivals_unless_they_are_given(write: Write
     assert scenario.arrivals is not None
     assert (
         scenario.device.history,
-        scenario.device.coupling.quarantine,
+        scenario.device.quarantine,
         scenario.arrivals.rate,
     ) == (25, True, 4.0)
 

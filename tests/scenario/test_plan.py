@@ -457,7 +457,7 @@ def test_a_twin_gets_its_device_and_its_studies_where_it_lives(
     )
     struck, sound = recruiter("ct-01").device_link, recruiter("ct-02").device_link
     for mirror in (struck, sound):
-        mirror.advance(2.5, 0)
+        mirror.advance(2.5)
         assert mirror.device.day == 6
     assert (struck.device_status.quality, sound.device_status.quality) == (0, 1)
     assert struck.archive.arrival_count == 0, "a scanner in quarantine scans nobody"
@@ -581,7 +581,7 @@ def test_without_arrivals_what_becomes_of_a_scanner_touches_no_picture(
     changes = {
         "partners": "none",
         "rounds": 3,
-        "device": {"day_s": 0.05, "quarantine": False, "adapt": 0},
+        "device": {"day_s": 0.05, "quarantine": False},
     }
     plain = here(write_scenario(tmp_path, base, partners="none", rounds=3), out=tmp_path / "plain")
     step = [{"kind": "hu_step", "twin": "ct-01", "at": 0.01, "hu": 300.0}]

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -22,6 +23,7 @@ from p2pftl.synthetic.hardware_condition import HardwareCondition
 from p2pftl.synthetic.reacquisition import AcquiredStudy, reacquire_patient
 from p2pftl.synthetic.study_stream import Arrivals, StudyArchive
 from p2pftl.utils.rng import make_generator
+from tests.toys import Grey
 
 SIDE, PIXEL_MM = 64, 4.0
 USUAL = Scanner()
@@ -459,3 +461,16 @@ def test_the_archive_needs_no_torch() -> None:
         ).stdout.strip()
         == "[]"
     )
+
+
+def test_studies_that_arrive_keep_the_targets_of_their_patients() -> None:
+    samples = tuple(Sample("", row, 0, f"p{row}") for row in range(8))
+    rows = np.arange(8)
+    cohort = replace(Grey().read(samples), labels=rows, targets=10.0 * rows[:, None])
+    cohorts = {"train": cohort, "validation": Grey().read(())}
+    source: Any = Grey()
+    archive = StudyArchive("ct", 1, Shard(samples, (), ()), source, cohorts, Scanner(), Arrivals())
+    archive.acquire_study()
+    train = archive.select_studies().cohorts["train"]
+    assert len(train) == 5
+    assert train.targets[:, 0].tolist() == (10 * train.labels).tolist()

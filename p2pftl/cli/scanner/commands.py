@@ -34,7 +34,6 @@ DEFAULT_HISTORY_KINDS = (
     "maintained",
     "happened",
     "quarantine",
-    "model_flag",
 )
 
 app = typer.Typer(

@@ -74,7 +74,7 @@ class Privacy:
             yield report_leak("task", leak, f"give {keys} from what is publicly known")
         for key, leak in (
             ("stop", "validation patients decide when the run ends"),
-            ("device", "scores on validation patients decide what a twin with a device sends"),
+            ("device", "a twin with a device sends the status of its scanner"),
             ("arrivals", "the number of patients changes during the run"),
         ):
             if getattr(scenario, key) is not None:

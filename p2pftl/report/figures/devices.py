@@ -8,10 +8,9 @@ from dataclasses import replace
 
 from p2pftl.report.figures.figure import Charts, Figure, collect_figures, make_file_name
 from p2pftl.report.figures.rows import Period, TimelineChart
-from p2pftl.report.figures.scanner_charts import ControlChart, Points, RecoveryChart
+from p2pftl.report.figures.scanner_charts import ControlChart, Points
 from p2pftl.results.formatting import format_count
 from p2pftl.results.history import RunHistory
-from p2pftl.results.recovery import Recovery, list_recoveries, list_withheld_spans
 from p2pftl.results.run_record import RunRecord
 from p2pftl.results.run_status import CLOUD
 from p2pftl.results.scanners.device_history import LIFECYCLE_LABELS, Phantom
@@ -29,10 +28,7 @@ Scans = Sequence[tuple[float, Phantom]]  # with their days
 
 
 def list_scanner_charts(run: RunRecord) -> Charts:
-    """Yield the charts of a run's scanners: recoveries, their states, and those of each page."""
-    for recovery in list_recoveries(run.history):
-        figure = build_recovery_figure(run.history, recovery)
-        yield f"recovery_{recovery.twin}", figure.title, figure.chart
+    """Yield the charts of a run's scanners: their states, and those of each page."""
     yield from _list_all_charts("scanners", run.scanners, run.history)
 
 
@@ -44,12 +40,6 @@ def list_watch_figures(scanners: Sequence[ScannerRecord]) -> dict[str, Figure]:
         (_list_all_charts("scanners", real), ""),
         (_list_all_charts("simulated_scanners", simulated), "simulated scanner"),
     ))  # fmt: skip
-
-
-def build_recovery_figure(history: RunHistory, recovery: Recovery) -> Figure:
-    """Return the leading metric around the change of a scanner."""
-    title = f"{recovery.metric.heading} after the change of {recovery.twin}"
-    return Figure(title, RecoveryChart(recovery, list_withheld_spans(history, recovery)))
 
 
 def build_states_figure(scanners: Sequence[ScannerRecord]) -> Figure:
@@ -123,7 +113,6 @@ def _build_life_chart(scanner: ScannerRecord) -> TimelineChart:
     moments = (
         ("incident", "one-time incident", history.incidents),
         ("withheld", "update withheld", [(e.t, e.reason) for e in history.withheld_updates]),
-        ("adapting", "local adaptation", [(e.t, e.reason) for e in history.adaptations]),
     )
     periods = [*_list_states(scanner, "state", "service"), *_list_quarantines(scanner)]
     for row, kind, entries in moments:

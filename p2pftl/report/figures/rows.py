@@ -55,7 +55,6 @@ POINT_STYLES: dict[str, dict[str, Any]] = {
     "one-time incident": {"marker": "o", "color": ORANGE, "markersize": 4},
     "service": {"marker": "s", "color": PURPLE, "markersize": 4, "markeredgecolor": "black"},
     "update withheld": {"marker": "v", "color": VERMILION, "markersize": 4},
-    "local adaptation": {"marker": "^", "color": BLUE, "markersize": 4},
     "lost": {"marker": "X", "color": VERMILION, "markersize": 6},
 }
 

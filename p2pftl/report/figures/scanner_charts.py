@@ -1,19 +1,17 @@
-"""Charts over the days of a scanner: control charts, and the recovery of its model.
+"""Control charts over the days of a scanner.
 
 Days are device days of a simulated scanner, or days since 1970 of a real one (`dated`).
 """
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from p2pftl.report.figures.figure import BLUE, COLUMN_WIDTH, PALE, PALETTE, SKY, VERMILION
-from p2pftl.results.recovery import Recovery
+from p2pftl.report.figures.figure import COLUMN_WIDTH, PALE, PALETTE, SKY, VERMILION
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -111,45 +109,6 @@ class ControlChart:
                 label=f" {name}" if is_named and len(plain) <= MAX_NAMED_LINES else "",
                 **style,
             )
-
-
-@dataclass(frozen=True)
-class RecoveryChart:
-    """The leading metric of the twins in the days around the change of a scanner.
-
-    Attributes:
-        recovery: the curves and the recovery threshold
-        withheld: first and last day of each period in which the twin withheld its model
-    """
-
-    recovery: Recovery
-    withheld: Points
-    size = (COLUMN_WIDTH, 54.0)
-
-    def list_rows(self) -> Iterator[Sequence[object]]:
-        yield "series", "days_since_change", "value", "until_day"
-        for twin, curve in self.recovery.recent_curves.items():
-            for day, value in curve:
-                yield twin, day, value, None
-        yield "recovery threshold", None, self.recovery.limit, None
-        for start, end in self.withheld:
-            yield "model withheld", start, None, end
-
-    def draw(self, axes: Axes) -> None:
-        recovery = self.recovery
-        for twin, curve in recovery.recent_curves.items():
-            line = [day for day, _ in curve], [value for _, value in curve]
-            if twin == recovery.twin:
-                axes.plot(*line, c=BLUE, label=f" {twin}", zorder=3)
-            else:
-                axes.plot(*line, c=SKY, lw=0.6, label="the other twins")
-        axes.axhline(recovery.limit, color=VERMILION, lw=0.7, ls="--", label="recovery threshold")
-        axes.axvline(0, color="black", lw=0.7, ls=":", label="the change")
-        for start, end in self.withheld:
-            axes.axvspan(start, end, label="model withheld", **SHADE)
-        y_label = textwrap.fill(f"Test {recovery.metric.title}", 28)
-        axes.set(xlabel="days since the change", ylabel=y_label)
-        axes.grid(axis="y")
 
 
 def convert_day(day: float, dated: bool) -> float | str:

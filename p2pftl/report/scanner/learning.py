@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pftl.events import AdaptationRound, UpdateWithheld
+from p2pftl.events import UpdateWithheld
 from p2pftl.results.history import MergeWeight
 from p2pftl.results.run_record import RunRecord
 from p2pftl.results.run_status import CLOUD
@@ -28,7 +28,6 @@ class Learning:
     Attributes:
         images: number of training images at the end
         withheld: rounds in which it sent no update, and why; "" if none
-        adapted: the same of rounds in which it trained only normalisation and head
         unrecalled: neighbours that merged its updates while its scanner was in doubt
         pictures: (caption, file) of its sample slices
     """
@@ -36,7 +35,6 @@ class Learning:
     state: ScannerState
     images: int | None
     withheld: str
-    adapted: str
     unrecalled: Table
     pictures: Sequence[tuple[str, Path]]
 
@@ -55,7 +53,6 @@ def build_learning(run: RunRecord, name: str) -> Learning:
         state,
         shard.train if shard and state.training_images is None else state.training_images,
         _describe_rounds(run, device.withheld_updates),
-        _describe_rounds(run, device.adaptations),
         Table(("days", "neighbour", "its rounds", "found later"), rows),
         _list_pictures(run, name),
     )
@@ -98,7 +95,7 @@ def format_rounds(numbers: Sequence[int]) -> str:
     return f"round {text}" if len(rounds) == 1 else f"rounds {text}"
 
 
-def _describe_rounds(run: RunRecord, events: Sequence[UpdateWithheld | AdaptationRound]) -> str:
+def _describe_rounds(run: RunRecord, events: Sequence[UpdateWithheld]) -> str:
     """Return the rounds of the events and their reasons: "rounds 4 to 6 (noise too high)"."""
     if not events:
         return ""

@@ -13,8 +13,7 @@ from p2pftl.report.figures.scanner_charts import ControlChart
 from p2pftl.report.scanner.content import Overview, render_scanner_page
 from p2pftl.report.scanner.learning import build_learning
 from p2pftl.report.scanner.tables import build_overview_table, tabulate
-from p2pftl.results.formatting import format_metric, format_sentence
-from p2pftl.results.recovery import Recovery, list_recoveries, list_recovery_steps
+from p2pftl.results.formatting import format_metric
 from p2pftl.results.run_record import RunRecord
 from p2pftl.results.scanners.device_logs import TWINS_FOLDER
 from p2pftl.results.scanners.fleet import ScannerState
@@ -36,7 +35,6 @@ class ScannerSections:
 
     Attributes:
         models: each scanner beside the scores of its twin's model
-        recoveries: after each change of a protocol: the recovery, its chart and its steps
     """
 
     overview: Overview
@@ -44,7 +42,6 @@ class ScannerSections:
     quarantined: Sequence[str]
     images_left_out: int
     updates_withheld: int
-    recoveries: Sequence[tuple[Recovery, Figure, Table]]
 
 
 def build_scanner_sections(record: RunRecord) -> ScannerSections | None:
@@ -57,19 +54,12 @@ def build_scanner_sections(record: RunRecord) -> ScannerSections | None:
     is_eventful = len(states) > 1 or listed[0].history.quarantines
     timelines = [devices.build_states_figure(record.scanners)] if is_eventful else []
     totals = record.state.fleet.scanners.values()
-    recoveries = []
-    for recovery in list_recoveries(record.history):
-        steps = sorted(list_recovery_steps(record.history, recovery))
-        rows = [(f"{day:.1f}", format_sentence(text)) for day, text in steps]
-        figure = devices.build_recovery_figure(record.history, recovery)
-        recoveries.append((recovery, figure, Table((">day", "what happened"), rows)))
     return ScannerSections(
         Overview(timelines, build_overview_table(listed, _get_link)),
         tabulate([_describe_model(record, scanner) for scanner in listed]),
         sorted(scanner.name for scanner in record.scanners if scanner.history.quarantines),
         sum(state.images_left_out for state in totals),
         sum(state.updates_withheld for state in totals),
-        recoveries,
     )
 
 
@@ -137,13 +127,9 @@ def _get_link(name: str) -> str:
 
 
 def _describe_model(record: RunRecord, scanner: ScannerRecord) -> dict[str, object]:
-    name, flags = scanner.name, scanner.history.model_flags
+    name = scanner.name
     state = record.state.fleet.find_scanner(name) or ScannerState()
     test = record.summary["twins"].get(name, {}).get("test", {})
-    flag = "none"
-    if raised := sum(up for _, up, _ in flags):
-        t, up, _ = flags[-1]
-        flag = f"{raised}, {'open since' if up else 'cleared on'} {scanner.history.format_time(t)}"
     return {
         "twin": Cell(name, link=_get_link(name)),
         "configuration at the start": scanner.model or None,
@@ -151,6 +137,5 @@ def _describe_model(record: RunRecord, scanner: ScannerRecord) -> dict[str, obje
         ">images": state.training_images,
         ">left out": state.images_left_out,
         ">withheld": state.updates_withheld,
-        "flags": flag,
         **{f">{each.title}": format_metric(test.get(each.key)) for each in record.metrics.headline},
     }

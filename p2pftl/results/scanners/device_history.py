@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pftl import events
-from p2pftl.metrics import describe_model_flag
 from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
 from p2pftl.scanner.state.text_view import LogCalendar
@@ -34,7 +33,6 @@ DEVICE_EVENT_TYPES = (
     events.StudiesArrived,
     events.StudiesWithdrawn,
     events.UpdateWithheld,
-    events.AdaptationRound,
 )
 
 
@@ -100,12 +98,10 @@ class DeviceHistory:
         lifecycle_changes: (time, new state, reason)
         services: (time, description)
         incidents: (time, description)
-        model_flags: (time, True if raised or False if cleared, reason)
         quarantines: start of the window -> quarantine
         software_changed: when its present software followed another; None if never
         study_withdrawals: images that were removed or may be used again
         withheld_updates: rounds in which its twin sent no update
-        adaptations: rounds in which only normalisation and head were trained
     """
 
     day_s: float = SECONDS_PER_DAY
@@ -116,19 +112,17 @@ class DeviceHistory:
     lifecycle_changes: list[tuple[float, str, str]] = field(default_factory=list)
     services: list[tuple[float, str]] = field(default_factory=list)
     incidents: list[tuple[float, str]] = field(default_factory=list)
-    model_flags: list[tuple[float, bool, str]] = field(default_factory=list)
     quarantines: dict[float, QuarantineWindow] = field(default_factory=dict)
     software_changed: float | None = None
     study_arrivals: list[events.StudiesArrived] = field(default_factory=list)
     study_withdrawals: list[events.StudiesWithdrawn] = field(default_factory=list)
     withheld_updates: list[events.UpdateWithheld] = field(default_factory=list)
-    adaptations: list[events.AdaptationRound] = field(default_factory=list)
     entry_count: int = 0
     installed_at: float = 0.0
 
     def feed(self, event: events.Event) -> None:
         """Add the next event of this device; a restarted twin sends some of them again."""
-        withheld, adapted = self.withheld_updates, self.adaptations
+        withheld = self.withheld_updates
         match event:
             case events.DeviceLogged():
                 for entry in event.entries:
@@ -141,8 +135,6 @@ class DeviceHistory:
                 self.study_withdrawals.append(event)
             case events.UpdateWithheld() if not withheld or event.round > withheld[-1].round:
                 withheld.append(event)
-            case events.AdaptationRound() if not adapted or event.round > adapted[-1].round:
-                adapted.append(event)
 
     def add_fact(self, kind: str, t: float, data: Mapping[str, Any]) -> None:
         """Add the next fact of the device log."""
@@ -165,8 +157,6 @@ class DeviceHistory:
                 since, reason = float(data["since"]), str(data["reason"])
                 detected = self.quarantines[since].detected_at if since in self.quarantines else t
                 self.quarantines[since] = QuarantineWindow(since, detected, data["until"], reason)
-            case "model_flag":
-                self.model_flags.append((t, bool(data["up"]), describe_model_flag(data)))
 
     def day(self, t: float) -> float:
         """Convert a time to device days."""
@@ -193,10 +183,6 @@ class DeviceHistory:
         entries += [
             (t, "state", LIFECYCLE_LABELS.get(state, state) + (reason and f": {reason}"))
             for t, state, reason in self.lifecycle_changes
-        ]
-        entries += [
-            (t, "flag", f"{'raised' if up else 'cleared'}: {text}")
-            for t, up, text in self.model_flags
         ]
         for window in self.quarantines.values():
             end = "is open" if window.until is None else f"to {self.format_time(window.until)}"

@@ -8,7 +8,6 @@ from typing import Any, Literal
 
 from p2pftl import events
 from p2pftl.events import Event
-from p2pftl.metrics import describe_model_flag
 from p2pftl.results.formatting import format_count, format_seconds
 
 Tone = Literal["bad", "warn", "good", "info"]
@@ -20,8 +19,6 @@ LIFECYCLE_TONES: dict[str, Tone] = {
     "retired": "warn",
 }
 DOUBTFUL_QUALITY = 0.5  # quality of a device in doubt
-# the reason in the events of a twin that has adapted to a change, but has not yet caught up
-_RECOVERING = "until the model is as good as before"
 NO_ROUND = -2  # two rounds before the first, so that round 0 does not seem to continue it
 
 
@@ -38,9 +35,6 @@ class ScannerState:
         images_left_out: images that quarantines removed
         updates_withheld: updates that its twin did not send
         withheld_reason: why it did
-        last_adapted_round: last round in which only normalisation and head were trained
-        model_flag: the open request to check the scanner because its model got worse, "" if none
-        entry_count: entries of the device log read so far
         totals_by_round: rounds done -> images_arrived, images_left_out and updates_withheld by then
     """
 
@@ -55,10 +49,6 @@ class ScannerState:
     updates_withheld: int = 0
     last_withheld_round: int = NO_ROUND
     withheld_reason: str = ""
-    last_adapted_round: int = NO_ROUND
-    model_flag: str = ""
-    flag_count: int = 0
-    entry_count: int = 0
     totals_by_round: dict[int, tuple[int, int, int]] = field(default_factory=dict)
 
     @property
@@ -124,8 +114,6 @@ def _update_lifecycle(
     if not before:
         return None
     reason = f": {event.reason}" if event.reason else ""
-    if event.reason == _RECOVERING:
-        reason = "; its model is not yet as good as before the change"
     phrase = _LIFECYCLE_PHRASES.get(event.lifecycle, event.lifecycle)
     tone = LIFECYCLE_TONES.get(event.lifecycle, "info")
     return tone, f"the scanner of {event.twin} is {phrase}{reason}"
@@ -142,8 +130,6 @@ def _describe_quality_change(
     if event.status == "stale" and status_before != "stale":
         return "warn", f"no phantom of {event.twin} for too long: it counts half"
     if event.status != "stale" and event.quality == DOUBTFUL_QUALITY and not was_doubtful:
-        if event.reason == _RECOVERING:
-            return "info", f"{event.twin} counts half until its model is as good as before"
         return "info", f"{event.twin} counts half: {event.reason}"
     if was_doubtful and event.quality > DOUBTFUL_QUALITY:
         return "good", f"{event.twin} counts in full again"
@@ -182,40 +168,6 @@ def _add_withheld_update(
     return None if continues else ("warn", f"{event.twin} withholds its updates: {event.reason}")
 
 
-def _read_model_flags(scanner: ScannerState, event: events.DeviceLogged) -> tuple[Tone, str] | None:
-    """Read the model flags in new entries of the device log; return a message about the last."""
-    note: tuple[Tone, str] | None = None
-    for entry in event.entries:
-        if entry["n"] < scanner.entry_count or entry["kind"] != "model_flag":
-            continue
-        text = describe_model_flag(entry["data"])
-        if entry["data"]["up"]:
-            scanner.model_flag, scanner.flag_count = text, scanner.flag_count + 1
-            note = (
-                "warn",
-                f"the model of {event.twin} got worse, its scanner is to be looked at: {text}",
-            )
-        else:
-            scanner.model_flag = ""
-            if note:
-                note = ("info", f"{note[1]}; cleared, {text}")
-            else:
-                note = ("good", f"the flag at the scanner of {event.twin} is cleared: {text}")
-    if event.entries:
-        scanner.entry_count = max(scanner.entry_count, event.entries[-1]["n"] + 1)
-    return note
-
-
-def _add_adapted_round(
-    scanner: ScannerState, event: events.AdaptationRound
-) -> tuple[Tone, str] | None:
-    continues = event.round <= scanner.last_adapted_round + 1
-    scanner.last_adapted_round = event.round
-    if continues:
-        return None
-    return "info", f"{event.twin} trains only normalisation and head: {event.reason}"
-
-
 _LIFECYCLE_PHRASES = {
     "baseline": "learning its baseline",
     "warn": "in doubt",
@@ -226,11 +178,9 @@ _LIFECYCLE_PHRASES = {
 _SCANNER_EVENT_HANDLERS: dict[
     type[Event], Callable[[ScannerState, Any], tuple[Tone, str] | None]
 ] = {
-    events.DeviceLogged: _read_model_flags,
     events.DeviceChanged: _update_lifecycle,
     events.StudiesArrived: _add_arrived_images,
     events.StudiesWithdrawn: _add_withdrawn_images,
     events.UpdateWithheld: _add_withheld_update,
-    events.AdaptationRound: _add_adapted_round,
 }
 SCANNER_EVENT_TYPES = tuple(_SCANNER_EVENT_HANDLERS)

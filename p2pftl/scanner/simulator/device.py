@@ -163,16 +163,6 @@ class SimulatedScanner:
         self._apply_due_faults(round(t / self.config.day_s, 9) + self.config.history)
         return self.log.entries[known:]
 
-    def scan_extra_phantom(self, t: float) -> None:
-        """Scan an additional phantom at virtual time `t`.
-
-        Does nothing while the scanner is out of use or phantoms are missed.
-        """
-        if self.scans_patients and not self._has_ongoing("missed_qa"):
-            day = t / self.config.day_s + self.config.history
-            self._scan_phantom(day, len(self.log))
-            self._update_lifecycle_state(day)
-
     def simulate_day(self) -> None:
         """Simulate one device day: faults, service, phantom, patients, ageing, daily totals."""
         day = self.day
@@ -302,20 +292,16 @@ class SimulatedScanner:
         }
         self._record_values(day, values)
 
-    def _scan_phantom(self, day: float, number: int = 0) -> None:
-        """Scan and judge a phantom, with a repeat if a control chart alarms.
-
-        Args:
-            number: number of the phantom on this day, 0 for that of the morning
-        """
-        reading = self._measure_phantom(int(day), number)
+    def _scan_phantom(self, day: int) -> None:
+        """Scan and judge a phantom, with a repeat if a control chart alarms."""
+        reading = self._measure_phantom(day, 0)
         verdict = qa_update.record_phantom(
             self.log,
             reading,
             self._to_virtual_time(day),
             self.policy,
             expected=water_phantom.predict_phantom_noise(self.protocol),
-            scan_repeat=lambda: self._measure_phantom(int(day), number + 1),
+            scan_repeat=lambda: self._measure_phantom(day, 1),
             source="sim",
         )
         if output := self._estimate_output(reading, verdict):

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Annotated, Any, Literal
 
-from annotated_types import Ge, Interval
+from annotated_types import Interval
 
 from p2pftl import codes
 from p2pftl.data.cohort import Catalogue, DataSource
@@ -23,7 +23,6 @@ from p2pftl.scanner.simulator.faults import (
     find_rescan_reason,
     validate_faults,
 )
-from p2pftl.scanner.simulator.learning_config import DeviceLearningConfig
 from p2pftl.scanner.state.tube import TubeConstants
 from p2pftl.world.device_incidents import convert_to_seconds
 from p2pftl.world.incidents import DeviceFault, Incident
@@ -42,14 +41,6 @@ class DeviceSection:
         measure: how the daily phantom is measured, "sampled" (values drawn from their distribution)
             or "image" (an image is simulated and analysed)
         quarantine: leave out studies acquired in quarantine, and send no updates meanwhile
-        adapt: number of rounds after a protocol change in which only the normalisation layers and
-            the head are trained, 0 for none
-        recovery_tolerance: after a protocol change a twin's updates have full weight again when the
-            quality of its model is at most this much below that before the change
-        alarm_drop: raise the maintenance flag, which asks for a phantom, when the quality of the
-            model is this much below its best in two evaluations in a row; 0 for never
-        relearn: take a protocol change from the headers, at once, instead of from two phantoms, and
-            learn only from studies of the present protocol
         protocol: settings for the scan of the phantom, null for the clinical settings of each
             scanner
         qa: limits and control charts of the quality assurance
@@ -62,10 +53,6 @@ class DeviceSection:
     history: Annotated[int, Interval(ge=0, le=10_000)] = 25
     measure: Literal["sampled", "image"] = "sampled"
     quarantine: bool = True
-    adapt: Annotated[int, Ge(0)] = 1
-    recovery_tolerance: Annotated[float, Interval(ge=0, le=1)] = 0.02
-    alarm_drop: Annotated[float, Interval(ge=0, le=1)] = 0.15
-    relearn: bool = False
     protocol: phantoms.PhantomProtocol | None = None
     qa: QaPolicy = field(default_factory=QaPolicy)
     workload: PatientWorkload = field(default_factory=PatientWorkload)
@@ -92,18 +79,6 @@ class DeviceSection:
             wear=self.wear,
             history=self.history,
         )
-
-    @property
-    def coupling(self) -> DeviceLearningConfig:
-        """Influence of the device on the learning of its twin."""
-        return DeviceLearningConfig(
-            self.quarantine, self.adapt, self.recovery_tolerance, self.alarm_drop, self.relearn
-        )
-
-    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
-        if self.relearn and scenario.arrivals is None:
-            problem = "no studies of a new protocol arrive during the run"
-            yield Conflict("device.relearn", problem, "add `arrivals: {}`")
 
 
 def find_fault_conflicts(scenario: Any) -> Iterator[Conflict]:

@@ -284,13 +284,6 @@ def _apply_happened(state: DeviceState, fact: DeviceFact) -> DeviceState:
     return state
 
 
-def _apply_model_flag(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Raise or clear the maintenance flag: {up, text, metric?, value?, best?}."""
-    text = str(fact.data["text"])
-    flag = text if fact.data["up"] else ""
-    return _set_values(state, fact, {"maintenance.flag": flag}, "derived")
-
-
 FACT_HANDLERS = {
     "created": _apply_created,
     "observed": _apply_observed,
@@ -302,7 +295,6 @@ FACT_HANDLERS = {
     "maintained": _apply_maintained,
     "quarantine": _apply_quarantine,
     "happened": _apply_happened,
-    "model_flag": _apply_model_flag,
 }
 
 

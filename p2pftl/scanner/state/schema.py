@@ -147,7 +147,6 @@ health.uniformity             |          | 1: as new, 0: at the limit or beyond
 health.tube                   |          | 1: as new, 0: at the end of its life
 health.data_freshness         |          | 1: phantom of today, 0: too old
 health.reason                 |          | the lowest health value, or good
-maintenance.flag              |          | why the scanner should be checked, empty if no flag is raised
 lifecycle.state               |          | lifecycle state
 lifecycle.since               | s        | time when the state was entered
 lifecycle.reason              |          | why the state was entered

@@ -10,7 +10,6 @@ from typing import Any
 
 from p2pftl import codes
 from p2pftl.errors import CheckpointError, UsageError, suggest_name
-from p2pftl.metrics import describe_model_flag
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.exam_doses import Quartiles, read_exam_doses, summarize_protocol_doses
 from p2pftl.scanner.state.log import DeviceLog, DeviceLogEntry, load_device_log
@@ -192,8 +191,6 @@ def _describe_fact(kind: str, data: Mapping[str, Any]) -> str:
             return str(data["text"])
         case "quarantine":
             return "closed" if data["until"] is not None else f"open: {data['reason']}"
-        case "model_flag":
-            return f"{'raised' if data['up'] else 'cleared'}: {describe_model_flag(data)}"
         case "exam":
             replaces = f"; replaces the {data['replaces']}" if "replaces" in data else ""
             return _describe_exam(data["dose"]) + replaces

@@ -97,7 +97,6 @@ class Records:
             "each record travels once in any case, and fewer partners only delay it",
             "use partners: all",
         ),
-        Requires("device.adapt", 0, "records add up only if no twin adapts its features"),
         Requires("fine_tune", 0, "the head of the records is computed, not trained"),
         Requires("cloud", None, "records travel between twins, without a server"),
         Requires("secure_aggregation", None, "every twin sees every record"),

@@ -177,16 +177,15 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
         Statistics of frozen features are thus averaged until all twins agree. An exact mean is
         taken anew in each round, since a twin that was absent from the first would else never be
-        in it. While a twin adapts to a changed scanner, its statistics stay as they are.
-        `teachers` are ignored.
+        in it. `teachers` are ignored.
 
         Raises:
             TrainingDiverged: E340
         """
-        if data.adapt or not self._is_frozen(round, data):
+        if not self._is_frozen(round, data):
             result = self.train_model_only(vector, round, data, optimizer_state)
-            model, merged = self.split_vector(result.vector)
-            own = merged if data.adapt else self._compute_statistics(model, round, data)
+            model = self.split_vector(result.vector)[0]
+            own = self._compute_statistics(model, round, data)
             return replace(result, vector=np.concatenate((model, own)))
         own = self.compute_frozen_statistics(vector, round, data)
         loss = float(self.score(vector, "train", data, round)["loss"])  # of the last merged head

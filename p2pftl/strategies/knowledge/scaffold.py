@@ -119,16 +119,13 @@ class ScaffoldTask(ExtendedParametersTask[Scaffold]):
     ) -> LocalTrainingResult:
         """Train with corrected gradients, and renew c_i.
 
-        `teachers` are ignored. While a twin adapts to a changed scanner, it trains without
-        correction.
+        `teachers` are ignored.
 
         Raises:
             TrainingDiverged: E340
         """
         from p2pftl.learning.distillation.losses import train_with_distillation  # imports torch
 
-        if data.adapt:
-            return self.train_model_only(vector, round, data, optimizer_state)
         task = self.task
         start, controls = self.split_vector(vector)
         own, mean = np.split(controls, 2)

@@ -53,8 +53,6 @@ class ExtendedParametersTask(Generic[P]):
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         workload = self.task.workload(round, data)
-        if data.adapt:
-            return workload
         plan = self.policy.extend_plan(self.task.training_plan(round, data), self.layout, round)
         available = workload.available_samples
         seen = samples_seen(self.task.recipe, plan, available)

@@ -26,8 +26,6 @@ DETECTION_METRICS = MetricSet(
         Metric("map_strict", "mAP@0.7:0.95", description="mean over IoU 0.7 to 0.95"),
         Metric("accuracy", description="of whole images"),
     ),
-    # average precision varies too much with the few findings of one twin
-    recovery_key="accuracy",
 )
 """Metrics that `metrics.py` in this folder computes."""
 

@@ -153,9 +153,6 @@ def test_only_what_is_trained_is_in_the_vector(tmp_path: Path) -> None:
     assert {name.split(".")[1] for name in last.layout.names[:-2]} == {"layer3", "layer4"}
     assert {part.layout.size + part.layout.frozen for part in (head, last)} == {whole.layout.size}
     assert torch.equal(head(IMAGES), whole(IMAGES))
-    adapting = build_model(spec, 2, 0, trainable=Trainable(Head(), adapts=True)).layout
-    assert "backbone.bn1.running_mean" in adapting.names
-    assert "backbone.layer1.0.conv1.weight" not in adapting.names
 
 
 def test_a_second_network_shares_the_memory_of_the_frozen_layers(tmp_path: Path) -> None:

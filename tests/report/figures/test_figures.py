@@ -172,10 +172,7 @@ def test_figures_go_with_their_run_but_the_users_files_stay(tmp_path, how):
 
 @pytest.mark.slow
 def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
-    planned, *rest = watched(twins=3, rounds=4, exchange=True)
-    planned = replace(planned, facts={**planned.facts, "recovery": {"limit": 0.6, "day_s": 2.0}})
-    change = events.IncidentBegan(t=20.0, twin="ct-02", kind="kernel_change", text="new kernel")
-    device_run = recorded(tmp_path, sorted([planned, change, *rest], key=lambda event: event.t))
+    device_run = recorded(tmp_path, watched(twins=3, rounds=4, exchange=True))
     figures = list_figures(device_run)
     assert_every_chart_is_a_figure(
         run_report.write_run_report(device_run, ["ct-02"]).read_text("utf-8"), figures
@@ -183,15 +180,6 @@ def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
     page = (device_run / "twins" / "ct-02.html").read_text("utf-8")
     assert page.count("<svg") >= 8
     assert_every_chart_is_a_figure(page, figures, "ct-02")
-    trust = [
-        row for row in read_rows(figures["recovery_ct-02"], tmp_path) if row["series"] == "ct-02"
-    ]
-    *_, last = (
-        e for e in rest if isinstance(e, events.Scored) and (e.twin, e.split) == ("ct-02", "test")
-    )
-    assert float(trust[-1]["days_since_change"]) == pytest.approx((last.t - 20) / 2)
-    assert float(trust[-1]["value"]) == pytest.approx(last.metrics["accuracy"])
-    assert_readable(figures["recovery_ct-02"])
     water = [row for row in read_rows(figures["ct-02/water"], tmp_path) if row["series"] == "value"]
     measured = run_report.load_run(device_run).scanners[0].protocols["water phantom"]
     assert [float(row["value"]) for row in water] == pytest.approx(

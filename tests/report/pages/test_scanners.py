@@ -108,16 +108,13 @@ def test_the_ticker_tells_changes_once_and_arrivals_never() -> None:
         )
     )
     board.feed(events.UpdateWithheld(t=30.0, twin="ct-01", round=20, reason="quarantined"))
-    board.feed(events.AdaptationRound(t=31.0, twin="ct-01", round=21, reason="noise changed"))
-    board.feed(events.AdaptationRound(t=32.0, twin="ct-01", round=22, reason="noise changed"))
     told = [note.text for note in board.notes]
     assert [text.split(" ct-01")[0] for text in told if "scanner" in text] == [
         "the scanner of",
         "what the scanner of",
     ]
     assert sum("withholds" in text for text in told) == 2
-    assert sum("trains only" in text for text in told) == 1
-    assert len(told) == 6
+    assert len(told) == 5
 
 
 def test_what_a_revived_twin_tells_again_is_counted_once() -> None:
@@ -170,24 +167,6 @@ def test_the_ticker_tells_a_missing_phantom_and_who_counts_half() -> None:
     patterns = ("no phantom.*ct-01.*half", "ct-01.*full", "ct-01.*half: so", "ct-01.*full")
     for pattern, note in zip(patterns, board.notes, strict=True):
         assert re.match(pattern, note.text)
-
-
-def test_the_ticker_tells_a_model_that_catches_up_in_whole_sentences() -> None:
-    board, reason = RunState(), "until the model is as good as before"
-    for lifecycle, quality in (("baseline", 0.0), ("baseline", 0.5), ("active", 0.5)):
-        board.feed(replace(changed(lifecycle, quality), reason=reason))
-    halved, active = (note.text for note in board.notes)
-    assert re.match("ct-01.*half until its model", halved)
-    assert re.search("ct-01.*active.*not yet", active)
-
-
-@pytest.mark.parametrize(("value", "verb"), [(1.5, "rose"), (0.1, "fell")])
-def test_an_error_that_grows_is_not_said_to_fall(value: float, verb: str) -> None:
-    data = {"up": True, "text": f"it fell from 0.38 to {value}", "best": 0.38, "value": value}
-    entry = {"n": 0, "kind": "model_flag", "data": data}
-    board = RunState()
-    board.feed(events.DeviceLogged(t=1.0, twin="ct-01", entries=(entry,)))
-    assert board.notes[-1].text.endswith(f"it {verb} from 0.38 to {value}")
 
 
 def test_what_has_no_end_is_not_said_to_be_over() -> None:

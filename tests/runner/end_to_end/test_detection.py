@@ -67,7 +67,7 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
     assert "to find nodule" in page
     assert "Scanner and model, side by side" in page
     for name in ("ct-01", "ct-02"):
-        assert found["twins"][name]["device"]["flag"] is None
+        assert found["twins"][name]["device"]["withheld"] == 0
         line = (
             page.partition("Scanner and model, side by side")[2]
             .partition(f">{name}</a>")[2]
@@ -75,7 +75,6 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
         )
         assert "SIEMENS" in line
         assert f"{found['twins'][name]['test']['map_50']:.3f}" in line
-        assert "none" in line
     assert "val. mAP@0.5" in page
     for name in ("ct-01", "ct-02"):
         colours = {

@@ -51,6 +51,12 @@ def test_all_twins_answer_as_the_pooled_twin_does(tmp_path: Path) -> None:
     }
 
 
+def test_gossip_lda_gives_one_model_with_simulated_scanners(tmp_path: Path) -> None:
+    twins = run(tmp_path, "--no-report", device={"history": 1}).summary["twins"].values()
+    assert len({twin["model"] for twin in twins}) == 1
+    assert {twin["device"]["status"] for twin in twins} == {"pass"}
+
+
 def test_a_run_that_ends_without_all_records_is_degraded(tmp_path: Path) -> None:
     ran = run(tmp_path, links={"latency": 1.0}, pace={"use": "synchronous", "deadline": 4})
     assert ran.summary["status"] == "degraded"
@@ -73,7 +79,6 @@ def test_a_run_without_any_record_is_degraded(tmp_path: Path) -> None:
         {"aggregator": "median"},
         {"secure_aggregation": {}},
         {"codec": "half"},
-        {"device": {}},
         {"pace": "asynchronous"},
         {"partners": "pairs"},
     ],

@@ -81,7 +81,7 @@ def test_history_tells_the_story_in_order_and_can_be_narrowed(device):
     ):
         assert story.index(earlier) < story.index(later)
     assert len(text_view.format_device_history(device.log, last=3).splitlines()) == 3
-    assert "no entries" in text_view.format_device_history(device.log, kinds=("model_flag",))
+    assert "no entries" in text_view.format_device_history(device.log, kinds=("exam",))
 
 
 def test_a_log_in_a_folder_is_found_verified_and_exported(folder, device):

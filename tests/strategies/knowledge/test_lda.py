@@ -185,9 +185,9 @@ def test_while_nothing_is_known_the_model_keeps_its_head() -> None:
 # ---------------------------------------------------------------------- the task
 
 
-def fitted(task: LdaTask, vector: Vector | None = None, round: int = 0, **scene: bool) -> Vector:
+def fitted(task: LdaTask, vector: Vector | None = None, round: int = 0) -> Vector:
     return task.train_locally(
-        task.initial_parameters() if vector is None else vector, round, CurrentData(**scene), None
+        task.initial_parameters() if vector is None else vector, round, CurrentData(), None
     ).vector
 
 
@@ -275,14 +275,6 @@ def test_a_twin_of_one_class_tells_two_apart_by_what_it_heard_of_the_other() -> 
     alone, wiser = fitted(one), fitted(one) + np.concatenate((0 * START, heard))
     assert one.score(alone, "test", CurrentData(), 0)["accuracy"] == 0.5
     assert one.score(wiser, "test", CurrentData(), 0)["accuracy"] > 0.6
-
-
-def test_a_twin_that_adapts_keeps_what_it_knew() -> None:
-    task = closed()
-    before = fitted(task)
-    after = fitted(task, before, 1, adapt=True)
-    assert np.array_equal(task.split_vector(after)[1], task.split_vector(before)[1])
-    assert (task.split_vector(after)[0] != task.split_vector(before)[0]).any()
 
 
 def test_equal_statistics_are_solved_once_and_changed_ones_again(

@@ -8,14 +8,13 @@ import numpy as np
 import pytest
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.batching import samples_seen
-from p2pftl.learning.config import Backbone, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.config import FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
-from p2pftl.learning.transfer import FedBN, Full, Head, Transfer, plan_adaptation
+from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.tasks.classification.task import ClassificationTask
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier
@@ -72,7 +71,6 @@ def test_a_scene_that_brings_training_studies_alone_leaves_validation_as_it_is(
 def test_a_scene_is_known_by_its_version_not_by_its_images() -> None:
     assert CurrentData(1, {"train": blobs(4)}) == CurrentData(1)
     assert CurrentData(1) != CurrentData(2)
-    assert CurrentData(1) != CurrentData(1, adapt=True)
 
 
 def test_new_studies_are_computed_once_and_change_no_byte(
@@ -88,73 +86,6 @@ def test_new_studies_are_computed_once_and_change_no_byte(
                 == computed.train_locally(START, round, scene, None).vector.tobytes()
             )
     assert features.stats.computed == sum(18 + version % 3 for version in range(1, 6))
-
-
-def test_adapting_trains_normalisation_and_head_alone_and_shares_nothing(model: FlatModule) -> None:
-    one, scene = task(model, Full()), CurrentData(1, adapt=True)
-    learnt = one.train_locally(START, 0, scene, None)
-    layout = model.layout
-    private = {*layout.names} - {*FedBN().plan(0, layout).shared}
-    spans = dict(zip(layout.names, layout.spans, strict=True))
-    moved = {
-        name
-        for name, (start, stop) in spans.items()
-        if np.any(learnt.vector[start:stop] != START[start:stop])
-    }
-    assert moved == private | {*layout.names_in_groups(layout.depth - 1)}
-    assert 0 < learnt.trained_fraction < 0.02
-    assert one.workload(0, scene).shared == ()
-    assert one.workload(0, scene).samples == samples_seen(RECIPE, plan_adaptation(layout), 20) == 20
-    assert one.score(learnt.vector, "test", scene, 0) == task(model, Full()).score(
-        learnt.vector, "test", CurrentData(), 0
-    )
-
-
-@pytest.mark.parametrize("backbone", ["squeezenet1_1_linear", "resnet18"])
-def test_a_network_without_normalisation_adapts_its_head(backbone: Backbone) -> None:
-    layout = build_model(ModelSpec(backbone), 2, 0).layout
-    (phase,) = plan_adaptation(layout).phases
-    kinds = dict(zip(layout.names, layout.kinds, strict=True))
-    assert {name for name in phase.trained if kinds[name] == "weight"} == {
-        *layout.names_in_groups(layout.depth - 1)
-    }
-    assert {name for name in layout.names if kinds[name] != "weight"} <= {*phase.trained}
-    assert (backbone == "squeezenet1_1_linear") == (
-        phase.trained == layout.names_in_groups(layout.depth - 1)
-    )
-
-
-def test_brighter_images_after_a_change_are_learnt_by_adapting(model: FlatModule) -> None:
-    """A network that knows the task, then a scanner that makes every image brighter: norm and head
-    suffice to come back.
-    """
-
-    def shifted(n: int, seed: int, by: int) -> Cohort:
-        plain = blobs(n, seed=seed)
-        return Cohort(
-            np.clip(plain.pixels * 0.6 + by, 0, 255).astype(np.uint8), plain.labels, "grey"
-        )
-
-    one = build_classifier(
-        "ct-01",
-        model,
-        START,
-        OWN | {"train": blobs(64)},
-        Recipe(lr=0.05, batch=8, epochs=6),
-        Full(),
-        7,
-        2,
-    )
-    vector = one.train_locally(START, 0, CurrentData(), None).vector
-    later = CurrentData(
-        1, {"train": shifted(64, 3, 90), "validation": shifted(64, 4, 90)}, adapt=True
-    )
-    before = one.score(vector, "validation", later, 1)["balanced_accuracy"]
-    after = one.score(one.train_locally(vector, 1, later, None).vector, "validation", later, 1)[
-        "balanced_accuracy"
-    ]
-    assert after > 0.85
-    assert after >= before
 
 
 def test_the_task_fits_by_the_rate_of_the_round(model: FlatModule) -> None:

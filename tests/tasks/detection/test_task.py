@@ -81,21 +81,6 @@ def test_a_frozen_body_stays_as_it_was(model: Detector, start: np.ndarray) -> No
     assert learnt.trained_fraction == pytest.approx(1 - head / model.layout.size)
 
 
-def test_an_adapting_twin_trains_norms_and_head_and_shares_nothing(
-    model: Detector, start: np.ndarray
-) -> None:
-    one, scene = task(model, start), CurrentData(version=1, adapt=True)
-    assert one.workload(0, scene).shared == ()
-    before, after = (
-        model.layout.unflatten(vector)
-        for vector in (start, one.train_locally(start, 0, scene, None).vector)
-    )
-    kinds = dict(zip(model.layout.names, model.layout.kinds, strict=True))
-    moved = {name for name in before if not np.array_equal(before[name], after[name])}
-    assert any(kinds[name] == "norm" for name in moved)
-    assert all(kinds[name] == "norm" or name.startswith("cascade.") for name in moved)
-
-
 def test_a_scene_stands_in_for_the_own_images(model: Detector, start: np.ndarray) -> None:
     one = task(model, start)
     scene = CurrentData(version=1, cohorts={"train": squares(4, seed=5)})

@@ -106,22 +106,6 @@ def test_a_scene_s_images_take_the_place_of_the_task_s_own() -> None:
     assert task().workload(0, CurrentData(1, other)).available_samples == 10
 
 
-def test_an_adapting_twin_trains_norms_and_decoder_alone_and_shares_nothing() -> None:
-    layout = MODEL.layout
-    learnt = task().train_locally(START, 0, CurrentData(1, adapt=True), None).vector
-    moved = {
-        name
-        for name, (start, stop) in zip(layout.names, layout.spans, strict=True)
-        if np.any(learnt[start:stop] != START[start:stop])
-    }
-    assert moved == {
-        n
-        for n, k, g in zip(layout.names, layout.kinds, layout.groups, strict=True)
-        if k == "norm" or g == layout.depth - 1
-    }
-    assert task().workload(0, CurrentData(1, adapt=True)).shared == ()
-
-
 def test_a_private_decoder_does_not_travel() -> None:
     one = MaskedImageTask("ct-01", MODEL, START, COHORTS, ADAM, FedPer(), 7)
     assert not [
