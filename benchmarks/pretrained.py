@@ -38,7 +38,7 @@ from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.lora import Lora
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.torch_setup import prepare_torch
-from p2pftl.learning.transfer import Head, Trainable, Transfer
+from p2pftl.learning.transfer import Head, Transfer
 from p2pftl.tasks.classification.policy import Classification
 from p2pftl.tasks.interfaces import DataShape, TwinSetup
 
@@ -117,7 +117,7 @@ def prepare_twin(
     made: dict[str, Any] = {}
     setup = TwinSetup(
         name="ct-01",
-        data=DataShape(CLASSES, SIDE, spec, Trainable(transfer)),
+        data=DataShape(CLASSES, SIDE, spec, transfer),
         cohorts={},
         recipe=Recipe(optimizer="adamw", lr=LR, batch=batch),
         transfer=transfer,

@@ -10,7 +10,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.learning.interfaces import Batch, CurrentData
+from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining
 from p2pftl.learning.privacy.settings import GaussianMechanism, UnitRows
@@ -60,7 +60,7 @@ class Candidates:
         task, network = self.task, self.task.model
         recipe = replace(task.recipe, shift=0, flip=False, augment=None, views=None)
         objective = task.make_objective(task.cohorts["train"], recipe, (task.seed, task.name, 0))
-        phases = task.training_plan(round, CurrentData()).phases
+        phases = task.training_plan(round).phases
         frozen = count_frozen_groups(task.layout, (n for phase in phases for n in phase.trained))
         losses = np.zeros((len(objective), self.draws))
         with task.use_model(), torch.no_grad():
@@ -91,7 +91,7 @@ class Candidates:
             TrainingDiverged: E340
         """
         task, key = self.task, (seed, self.task.name, round)
-        recipe, plan = task.recipe.at_round(round), task.training_plan(round, CurrentData())
+        recipe, plan = task.recipe.at_round(round), task.training_plan(round)
         patients = [rows for rows, chosen in zip(self.patients, inside, strict=True) if chosen]
         rows = np.concatenate(patients)
         whole = task.make_objective(task.cohorts["train"], recipe, (task.seed, task.name, round))

@@ -154,20 +154,6 @@ class LastBlocks(PartialTransfer):
 
 
 @dataclass(frozen=True)
-class Trainable:
-    """The settings of a run that decide which parameters of its network can ever change."""
-
-    transfer: Transfer = Full()
-
-    def list_names(self, layout: ParameterLayout) -> tuple[str, ...]:
-        """Return the names of the tensors that belong in a twin's vector."""
-        if not isinstance(self.transfer, PartialTransfer):
-            return layout.names
-        plan = self.transfer.plan(0, layout)
-        return tuple(name for phase in plan.phases for name in phase.trained)
-
-
-@dataclass(frozen=True)
 class FedPer(Transfer):
     """Train all parameters, but keep the last layer groups private (Arivazhagan et al. 2019).
 

@@ -51,7 +51,7 @@ class PrivacyBudget:
             ScenarioError: E167
         """
         task = self.task
-        steps = count_steps(task.samples, task.recipe, task.training_plan(round, data))
+        steps = count_steps(task.samples, task.recipe, task.training_plan(round))
         self._unpaid = steps if self.mechanism.allows_steps(self.steps + steps) else 0
         if not self._unpaid:
             return None

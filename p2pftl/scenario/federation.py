@@ -226,7 +226,7 @@ class Federation:
         """All that determines the network of the run."""
         scenario = self.scenario
         size, classes = scenario.data.source.size, self.catalogue.classes
-        return DataShape(classes, size, scenario.model, scenario.trainable)
+        return DataShape(classes, size, scenario.model, scenario.transfer)
 
     def _saves_predictions(self) -> bool:
         """Return whether to record the predictions for each test image.

@@ -245,7 +245,7 @@ class ParticipantFactory:
         is_exact = getattr(scenario.exchange, "is_exact_mean", False)
         setup = TwinSetup(
             name=name,
-            data=DataShape(self.class_names, self.source.size, scenario.model, scenario.trainable),
+            data=DataShape(self.class_names, self.source.size, scenario.model, scenario.transfer),
             cohorts=cohorts,
             recipe=scenario.training,
             transfer=scenario.transfer,

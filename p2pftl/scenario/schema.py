@@ -19,7 +19,7 @@ from p2pftl.events import SinkPolicy
 from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.privacy.settings import Privacy
-from p2pftl.learning.transfer import Trainable, Transfer
+from p2pftl.learning.transfer import Transfer
 from p2pftl.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.plugins.policy_files import PolicyFile
 from p2pftl.plugins.registry import get_policy_name
@@ -274,11 +274,6 @@ class Scenario:
     def day_s(self) -> float:
         """Length of a device day, virtual s."""
         return self.device.day_s if self.device else SECONDS_PER_DAY
-
-    @property
-    def trainable(self) -> Trainable:
-        """The settings that decide which parameters of the network can ever change."""
-        return Trainable(self.transfer)
 
     @property
     def filters_updates(self) -> bool:

@@ -66,7 +66,7 @@ def record_reference(
     sample = replace(cohort, pixels=cohort.pixels[rows], labels=cohort.labels[rows])
     with torch.random.fork_rng(devices=[]):
         try:
-            embeddings = task.embed_images(vector, sample, round, data)
+            embeddings = task.embed_images(vector, sample, round)
         except Exception:  # code of the user's own must not cost a finished run its models
             return None
     return fit_reference(embeddings, patients[rows])

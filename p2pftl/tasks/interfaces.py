@@ -18,7 +18,7 @@ from p2pftl.data.cohort import Catalogue
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.interfaces import Batch as Batch
-from p2pftl.learning.transfer import Trainable, Transfer
+from p2pftl.learning.transfer import Full, Transfer
 from p2pftl.metrics import ImageMetric, MetricSet
 from p2pftl.params import ParameterLayout
 from p2pftl.plugins.requirements import Conflict
@@ -61,13 +61,13 @@ class DataShape:
     Attributes:
         size: side of an image, pixels
         model: the section `model`; a network that it names is used instead of the task's own
-        trainable: what a run can change in the network; by default everything
+        transfer: decides what a run can change in the network; by default everything
     """
 
     classes: tuple[str, ...]
     size: int
     model: ModelSpec = field(default_factory=ModelSpec)
-    trainable: Trainable = field(default_factory=Trainable)
+    transfer: Transfer = field(default_factory=Full)
 
 
 @dataclass(frozen=True)

@@ -59,7 +59,7 @@ class LocalTask:
         return self.start
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
-        plan, available = self.training_plan(round, data), len(self.cohort("train", data))
+        plan, available = self.training_plan(round), len(self.cohort("train", data))
         return RoundWorkload(plan.shared, samples_seen(self.recipe, plan, available), available)
 
     def train_locally(
@@ -79,7 +79,7 @@ class LocalTask:
         assert not teachers
         recipe, key = self.recipe.at_round(round), (self.seed, self.name, round)
         objective = self.make_objective(self.cohort("train", data), recipe, key)
-        plan, shift = self.training_plan(round, data), self._spread_shift(round, data, objective)
+        plan, shift = self.training_plan(round), self._spread_shift(round, data, objective)
         result = train_network(
             self.model, vector, objective, recipe, plan, self.transfer, key, optimizer_state,
             step_shift=shift,
@@ -115,13 +115,13 @@ class LocalTask:
             self.model, objective, recipe, self.transfer, key, mechanism, source, shift
         )
         with self.use_model():
-            result = training.run(vector, self.training_plan(round, data), optimizer_state)
+            result = training.run(vector, self.training_plan(round), optimizer_state)
         return replace(self.summarise_training(result), is_shifted=shift is not None)
 
     def _spread_shift(self, round: int, data: CurrentData, objective: Objective) -> Vector | None:
         if data.shift is None:
             return None
-        plan = self.training_plan(round, data)
+        plan = self.training_plan(round)
         return spread_shift(data.shift, self.layout, self.recipe, plan, len(objective))
 
     def use_model(self) -> AbstractContextManager[None]:
@@ -150,7 +150,7 @@ class LocalTask:
             result.optimizer_state,
         )
 
-    def training_plan(self, round: int, data: CurrentData) -> TrainingPlan:
+    def training_plan(self, round: int) -> TrainingPlan:
         """Return which parameters `round` trains and shares."""
         return self.transfer.plan(round, self.layout)
 

@@ -66,7 +66,7 @@ def build_flat_network(
         use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")),
     ):
         example = policy.make_example(data)
-        builder = NetworkBuilder(data.model, example, compute, data.trainable, policy.needs_logits)
+        builder = NetworkBuilder(data.model, example, compute, data.transfer, policy.needs_logits)
         network = policy.build_network(data)
         if isinstance(data.model, CustomModelSpec | PretrainedSpec):
             return builder.build_for_task(network(builder.example))
@@ -184,7 +184,7 @@ class NetworkLearner(LocalTask):
         if not teachers or self.knowledge is None or self.peer_model is None:
             return super().train_locally(vector, round, data, optimizer_state)
         student = self.make_student(vector, round, data, self.peer_model)
-        plan, loss = self.training_plan(round, data), self.knowledge.build_loss(student, teachers)
+        plan, loss = self.training_plan(round), self.knowledge.build_loss(student, teachers)
         return self.summarise_training(
             train_with_distillation(student, loss, plan, self.transfer, optimizer_state)
         )
@@ -209,9 +209,9 @@ class NetworkLearner(LocalTask):
 
         return Student(self.model, peer_model, vector, cohort, recipe, key, make_objective)
 
-    def count_frozen(self, round: int, data: CurrentData) -> int:
+    def count_frozen(self, round: int) -> int:
         """Return the number of layer groups at the input whose output is worth caching."""
-        phases = self.training_plan(round, data).phases
+        phases = self.training_plan(round).phases
         trained = (name for phase in phases for name in phase.trained)
         return count_frozen_groups(self.layout, trained) if self.policy.repeats_inputs else 0
 
@@ -226,7 +226,7 @@ class NetworkLearner(LocalTask):
             return {}
         self.model.load(vector)
         self.model.freeze()
-        layers = self.cache.freeze(self.count_frozen(round, data))
+        layers = self.cache.freeze(self.count_frozen(round))
 
         @torch.inference_mode()
         def predict(inputs: Tensor) -> Tensor:
@@ -249,18 +249,16 @@ class NetworkLearner(LocalTask):
             self.policy.draw_results(predict, cohort, self.preview_path)
         return scores
 
-    def embed_images(
-        self, vector: Vector, cohort: Cohort, round: int, data: CurrentData
-    ) -> npt.NDArray[np.float64]:
+    def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> npt.NDArray[np.float64]:
         """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""
-        return compute_embeddings(self.cache, vector, cohort, self.count_frozen(round, data))
+        return compute_embeddings(self.cache, vector, cohort, self.count_frozen(round))
 
     @torch.no_grad()
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
         """Return the output of the model `vector` for inputs, as `score` gets it in 32 bits."""
         self.model.load(vector)
         self.model.freeze()
-        layers = self.cache.freeze(self.count_frozen(self.last_round, CurrentData()))
+        layers = self.cache.freeze(self.count_frozen(self.last_round))
         with self.model.use_32_bits():
             return [self.model.forward_from(layers.look_up_batch(images), layers.depth).cpu()]
 

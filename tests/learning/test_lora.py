@@ -16,7 +16,6 @@ from p2pftl.learning.config import CustomModelSpec, ModelSpec, Recipe
 from p2pftl.learning.lora import Lora
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.model_file import merge_lora
-from p2pftl.learning.transfer import Trainable
 from tests import hub
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model
@@ -59,7 +58,7 @@ def test_it_trains_only_its_updates_and_they_merge_into_the_weights(
     tmp_path: Path, kind: str
 ) -> None:
     spec, policy = make_spec(kind, tmp_path), Lora(rank=2, alpha=3)
-    plain, model = build_model(spec, 2, 1), build_model(spec, 2, 1, trainable=Trainable(policy))
+    plain, model = build_model(spec, 2, 1), build_model(spec, 2, 1, transfer=policy)
     torch.testing.assert_close(model(IMAGES), plain(IMAGES))
     assert all("lora_" in name for name in model.layout.names[:-2])
     frozen = {name: tensor.clone() for name, tensor in model.list_constants().items()}
@@ -78,22 +77,22 @@ def test_it_trains_only_its_updates_and_they_merge_into_the_weights(
 def test_a_layer_whose_weight_is_also_used_directly_is_refused() -> None:
     spec = CustomModelSpec(f"{__name__}:Attention", arguments='{"twice": true}', image_size=32)
     with pytest.raises(ScenarioError, match="without calling"):
-        build_model(spec, 2, 1, trainable=Trainable(Lora()))
+        build_model(spec, 2, 1, transfer=Lora())
 
 
 def test_targets_choose_the_layers_by_the_end_of_their_name(tmp_path: Path) -> None:
     spec = make_spec("test_vit", tmp_path)
-    layout = build_model(spec, 2, 1, trainable=Trainable(Lora(targets=("attn.proj",)))).layout
+    layout = build_model(spec, 2, 1, transfer=Lora(targets=("attn.proj",))).layout
     assert {name.split(".", 3)[3] for name in layout.names[:-2]} == {
         f"attn.proj.lora_{part}.default.weight" for part in "AB"
     }
     with pytest.raises(ScenarioError) as caught:
-        build_model(spec, 2, 1, trainable=Trainable(Lora(targets=("qkv", "qvk"))))
+        build_model(spec, 2, 1, transfer=Lora(targets=("qkv", "qvk")))
     assert caught.value.code == codes.OUT_OF_RANGE
 
 
 def test_every_process_draws_the_same_updates(tmp_path: Path) -> None:
-    spec, trainable = make_spec("test_resnet", tmp_path), Trainable(Lora())
-    first, second, other = (build_model(spec, 2, k, trainable=trainable) for k in (1, 1, 2))
+    spec, transfer = make_spec("test_resnet", tmp_path), Lora()
+    first, second, other = (build_model(spec, 2, k, transfer=transfer) for k in (1, 1, 2))
     assert first.to_vector().tobytes() == second.to_vector().tobytes()
     assert (first.to_vector()[:8] != other.to_vector()[:8]).all()

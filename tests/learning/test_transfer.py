@@ -17,7 +17,6 @@ from p2pftl.learning.transfer import (
     Full,
     # X
     Head,
-    Trainable,
     Transfer,
 )
 from p2pftl.params import ParameterLayout
@@ -185,7 +184,7 @@ def test_every_registered_policy_plans_every_backbone(name: str) -> None:
         spec = ModelSpec(backbone, image_size=32)  # type: ignore[arg-type]
         layout = build_model(spec, 3, 0).layout
         if name == "lora":  # it adds its own layers
-            layout = build_model(spec, 3, 0, trainable=Trainable(policy)).layout
+            layout = build_model(spec, 3, 0, transfer=policy).layout
         lesson = policy.plan(0, layout)
         assert lesson.shared
         assert set(lesson.shared) <= set(layout.names)

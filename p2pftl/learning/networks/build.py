@@ -35,10 +35,10 @@ from p2pftl.learning.networks.structure import (
 )
 from p2pftl.learning.networks.trial import find_tail, returns_probabilities, try_step
 from p2pftl.learning.networks.weights import load_module_weights
-from p2pftl.learning.transfer import PartialTransfer, Trainable
+from p2pftl.learning.transfer import Full, PartialTransfer, Transfer
 from p2pftl.utils.rng import derive_seed
 
-ALL_TRAINABLE = Trainable()
+FULL_TRANSFER = Full()
 
 
 def build_model(
@@ -46,7 +46,7 @@ def build_model(
     classes: int,
     seed: int,
     compute: Compute = CPU_FP32,
-    trainable: Trainable = ALL_TRAINABLE,
+    transfer: Transfer = FULL_TRANSFER,
 ) -> FlatModule:
     """Return a classifier: logits [B, classes] for grey images [B, 1, ...] in [0, 1].
 
@@ -59,7 +59,7 @@ def build_model(
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(derive_seed(seed, "init"))
         example = torch.zeros(2, *spec.get_input_shape(spec.image_size))
-        builder = NetworkBuilder(spec, example, compute, trainable, needs_logits=True)
+        builder = NetworkBuilder(spec, example, compute, transfer, needs_logits=True)
         if isinstance(spec, PretrainedSpec):
             return builder.build_pretrained(classes)
         if not isinstance(spec, CustomModelSpec):
@@ -81,14 +81,14 @@ class NetworkBuilder:
     Attributes:
         spec: the section `model`
         example: an input with two samples, from 0 to 1
-        trainable: what is not among it is frozen, and stays out of the vector
+        transfer: what a `PartialTransfer` does not train is frozen, and stays out of the vector
         needs_logits: whether the task applies a softmax or a sigmoid to the output
     """
 
     spec: ModelSpec
     example: Tensor
     compute: Compute = CPU_FP32
-    trainable: Trainable = ALL_TRAINABLE
+    transfer: Transfer = FULL_TRANSFER
     needs_logits: bool = False
 
     def build_for_task(self, answer: Tensor) -> FlatModule:
@@ -220,7 +220,7 @@ class NetworkBuilder:
                 return read_structure(module)
             return trace_structure(module, inputs, layers, select or (lambda outputs: outputs))
 
-        structure, transfer = find_structure(), self.trainable.transfer
+        structure, transfer = find_structure(), self.transfer
         if self.spec.weights is not None:
             load_module_weights(module, structure.layout, self.spec, name)
         if isinstance(transfer, PartialTransfer):
@@ -228,7 +228,9 @@ class NetworkBuilder:
             torch.default_generator.manual_seed(derive_seed(torch.initial_seed(), "added layers"))
             if transfer.add_layers(module, structure.layout, inputs):
                 structure = find_structure()
-        return replace(structure, trained=self.trainable.list_names(structure.layout))
+            (phase,) = transfer.plan(0, structure.layout).phases
+            return replace(structure, trained=phase.trained)
+        return replace(structure, trained=structure.layout.names)
 
 
 def _choose_logits(

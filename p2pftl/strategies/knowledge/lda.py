@@ -142,13 +142,11 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         patients = len(np.unique(images.get_patients()[is_allowed]))
         return is_allowed & (patients >= self.policy.min_patients)
 
-    def compute_own_statistics(
-        self, model: Vector, images: Cohort, round: int, data: CurrentData
-    ) -> Vector:
+    def compute_own_statistics(self, model: Vector, images: Cohort, round: int) -> Vector:
         """Return the class statistics of the twin's own images."""
         rows, embeddings = (
             self.select_rows(images),
-            self.task.embed_images(model, images, round, data),
+            self.task.embed_images(model, images, round),
         )
         return compute_class_statistics(embeddings[rows], images.labels[rows], self.task.classes)
 
@@ -182,7 +180,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         Raises:
             TrainingDiverged: E340
         """
-        if not self._is_frozen(round, data):
+        if not self._is_frozen(round):
             result = self.train_model_only(vector, round, data, optimizer_state)
             model = self.split_vector(result.vector)[0]
             own = self._compute_statistics(model, round, data)
@@ -215,7 +213,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         """
         cohort, classes = self.task.cohort("train", data), self.task.classes
         model, rows = self.split_vector(vector)[0], self.select_rows(cohort)
-        embeddings = self.task.embed_images(model, cohort, round, data)[rows]
+        embeddings = self.task.embed_images(model, cohort, round)[rows]
         labels, patients = cohort.labels[rows], cohort.get_patients()[rows]
         # Ordered by class, so that each fold gets patients of each class.
         _, first, inverse = np.unique(patients, return_index=True, return_inverse=True)
@@ -239,12 +237,12 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             self.task.classes, policy.shrink, policy.towards, self.is_normalised, max_samples
         )
 
-    def _is_frozen(self, round: int, data: CurrentData) -> bool:
-        plan = self.policy.extend_plan(self.task.training_plan(round, data), self.layout, round)
+    def _is_frozen(self, round: int) -> bool:
+        plan = self.policy.extend_plan(self.task.training_plan(round), self.layout, round)
         return plan.shared == self.layout.extra_names
 
     def _compute_statistics(self, model: Vector, round: int, data: CurrentData) -> Vector:
         cohort = self.task.cohort("train", data)
         if not len(cohort):
             return np.zeros(self.layout.size - len(model), np.float32)
-        return self.compute_own_statistics(model, cohort, round, data)
+        return self.compute_own_statistics(model, cohort, round)

@@ -131,7 +131,7 @@ class ScaffoldTask(ExtendedParametersTask[Scaffold]):
         own, mean = np.split(controls, 2)
         student = task.make_student(start, round, data, task.model)
         loss = LinearCorrection(student.model, student.vector, mean - own)
-        plan = task.training_plan(round, data)
+        plan = task.training_plan(round)
         result = train_with_distillation(student, loss, plan, task.transfer, optimizer_state)
         trained = task.layout.ranges(set(result.trained) - task.model.statistics)
         gradient = (start - result.vector) / np.float32(

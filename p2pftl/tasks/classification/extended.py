@@ -53,7 +53,7 @@ class ExtendedParametersTask(Generic[P]):
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         workload = self.task.workload(round, data)
-        plan = self.policy.extend_plan(self.task.training_plan(round, data), self.layout, round)
+        plan = self.policy.extend_plan(self.task.training_plan(round), self.layout, round)
         available = workload.available_samples
         seen = samples_seen(self.task.recipe, plan, available)
         samples = self.policy.equivalent_samples(seen, available)

@@ -65,7 +65,7 @@ class Classification(NetworkTask):
         from p2pftl.learning.networks.build import build_model
 
         spec = replace(data.model, image_size=data.size)
-        return build_model(spec, len(data.classes), seed, compute, data.trainable)
+        return build_model(spec, len(data.classes), seed, compute, data.transfer)
 
     def make_example_targets(self, outputs: Tensor) -> Tensor:
         import torch

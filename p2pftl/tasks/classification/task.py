@@ -54,7 +54,7 @@ class ClassificationTask(NetworkLearner):
         cohort = self.cohort(split, data)
         if not len(cohort):
             return torch.empty(0, self.classes), cohort.labels
-        batches = iterate_logits(self.cache, vector, cohort, self.count_frozen(round, data))
+        batches = iterate_logits(self.cache, vector, cohort, self.count_frozen(round))
         return join_batches(batches, len(cohort)), cohort.labels
 
     def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:

@@ -22,7 +22,7 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.pretrained.blocks import has_channels_last, is_channels_first
 from p2pftl.learning.networks.pretrained.hub import pin_model
-from p2pftl.learning.transfer import Head, LastBlocks, Trainable
+from p2pftl.learning.transfer import Full, Head, LastBlocks
 from tests import hub
 from tests.runs import keep_fast
 
@@ -146,8 +146,7 @@ def test_only_what_is_trained_is_in_the_vector(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m")
     spec = hub.pin_folder(tmp_path / "m")
     whole, head, last = (
-        build_model(spec, 2, 0, trainable=trainable)
-        for trainable in (Trainable(), Trainable(Head()), Trainable(LastBlocks(2)))
+        build_model(spec, 2, 0, transfer=transfer) for transfer in (Full(), Head(), LastBlocks(2))
     )
     assert head.layout.names == ("head.weight", "head.bias")
     assert {name.split(".")[1] for name in last.layout.names[:-2]} == {"layer3", "layer4"}
@@ -158,8 +157,7 @@ def test_only_what_is_trained_is_in_the_vector(tmp_path: Path) -> None:
 def test_a_second_network_shares_the_memory_of_the_frozen_layers(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m")
     first, second = (
-        build_model(hub.pin_folder(tmp_path / "m"), 2, 0, trainable=Trainable(Head()))
-        for _ in range(2)
+        build_model(hub.pin_folder(tmp_path / "m"), 2, 0, transfer=Head()) for _ in range(2)
     )
 
     def list_addresses(model: FlatModule) -> list[int]:
@@ -255,7 +253,7 @@ def test_a_model_of_the_hub_gives_what_its_library_gives(
     spec = hub.require_hub_model(name)
     assert spec.mean is not None
     assert (spec.size, spec.mean[0]) == (224, mean)
-    layout = build_model(spec, 2, 0, trainable=Trainable(Head())).layout
+    layout = build_model(spec, 2, 0, transfer=Head()).layout
     assert (layout.depth, layout.shapes[0]) == (blocks + 2, (2, width))
     images = torch.rand(2, 1, 224, 224)
     inputs = normalise(images, spec.mean, spec.std)

@@ -69,7 +69,7 @@ class Embedded:
     def initial_parameters(self) -> Vector:
         return np.zeros(LAYOUT.size, np.float32)
 
-    def training_plan(self, round: int, data: CurrentData) -> TrainingPlan:
+    def training_plan(self, round: int) -> TrainingPlan:
         return Head().plan(round, LAYOUT)
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
