@@ -20,7 +20,7 @@ from p2pftl.synthetic.anatomy.shapes import Plane, find_window
 from p2pftl.synthetic.anatomy.texture import PATCHES, SEPTA, Texture
 from p2pftl.utils.rng import make_generator
 
-Pathology = Literal["normal", "ggo", "consolidation", "mixed", "nodule", "emphysema"]
+Pathology = Literal["normal", "ggo", "consolidation", "mixed", "nodule"]
 NoduleKind = Literal["solid", "spiculated", "part_solid", "ground_glass", "calcified"]
 
 NODULE_KIND_SHARES: tuple[tuple[NoduleKind, float], ...] = (
@@ -205,8 +205,8 @@ Lesion = Nodule | Opacity
 
 
 def draw_lesions(build: PatientBuild, seed: int, pathology: Pathology) -> tuple[Lesion, ...]:
-    """Draw the lesions of a patient, the largest first; none for "normal" and "emphysema"."""
-    if pathology in ("normal", "emphysema"):
+    """Draw the lesions of a patient, the largest first; none for "normal"."""
+    if pathology == "normal":
         return ()
     if pathology == "nodule":
         return _draw_nodules(build, seed)

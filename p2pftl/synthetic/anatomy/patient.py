@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 
 import numpy as np
 import numpy.typing as npt
@@ -29,10 +28,8 @@ PARENCHYMA, BRONCHUS_WALL, BRONCHUS, EMPHYSEMA = -872.0, -250.0, -985.0, -975.0 
 # a thick slice is the mean of at most this many thin ones, to save time
 SUBSLICES = 3
 IMAGINED_LESIONS: tuple[Pathology, ...] = ("ggo", "consolidation", "nodule")
-# Emphysema lies where a texture of variance 1 exceeds a threshold: that of any smoker, and the
-# range from severe to none in patients with the pathology "emphysema".
-SMOKER_THRESHOLD, EMPHYSEMA_THRESHOLDS = 1.3, (0.2, 2.6)
-EMPHYSEMA_LEVELS = (0.2, 0.35)  # shares of the height of the lung, from its apex
+# Emphysema lies where a texture of variance 1 exceeds this threshold.
+SMOKER_THRESHOLD = 1.3
 
 Mask = npt.NDArray[np.bool_]
 StructureMask = npt.NDArray[np.uint8]
@@ -59,10 +56,6 @@ class SyntheticPatient:
     ) -> None:
         self.seed, self.pathology, self.size = seed, pathology, size
         self.build: PatientBuild = draw_patient_build(seed, kvp)
-        self._hole_threshold = SMOKER_THRESHOLD
-        if pathology == "emphysema":
-            self.build = replace(self.build, emphysema=1.0)
-            self._hole_threshold = make_generator(seed, "emphysema").uniform(*EMPHYSEMA_THRESHOLDS)
         self.fov_mm = fov_mm or self.build.fov_mm
         self.trees = grow_lung_trees(self.build, seed)
         self.lesions = draw_lesions(self.build, seed, pathology)
@@ -82,9 +75,6 @@ class SyntheticPatient:
         In a patient without lesions the slices go through a place where one could be, so that the
         level does not reveal the class.
         """
-        if self.pathology == "emphysema":
-            shares = np.linspace(*EMPHYSEMA_LEVELS, count + 2)[1:-1]
-            return [float(share * self.build.lung_mm) for share in shares]
         lesions = self.lesions
         if not lesions:
             generator = make_generator(self.seed, "imagined")
@@ -177,7 +167,7 @@ class SyntheticPatient:
         hu = hu + 22 * tissue.grain + 10 * tissue.patches
         if build.emphysema:
             upper = interpolate_levels(u, (0.2, 0.9), (1, 0.3)) * build.emphysema
-            excess = tissue.patches - self._hole_threshold + 0.5 * tissue.grain
+            excess = tissue.patches - SMOKER_THRESHOLD + 0.5 * tissue.grain
             holes = 1 / (1 + np.exp(-6 * excess))
             hu = hu + upper * holes * (EMPHYSEMA - hu)
         visibility = interpolate_levels(u, (0.12, 0.18, 0.86, 0.92), (0, 1, 1, 0))

@@ -137,7 +137,7 @@ class SyntheticCT(PhantomSource):
     def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> SyntheticSeries:
         """Return the series of the patient of `sample`, scanned by `scanner`."""
         patient_seed = derive_patient_seed(sample, seed)
-        pathology = self._choose_pathology(sample, seed)
+        pathology = choose_pathology(self.task, sample, seed)
         return SyntheticSeries(
             patient_seed, pathology, self.slices, self.size, scanner, sample.patient
         )
@@ -148,9 +148,6 @@ class SyntheticCT(PhantomSource):
         group = f"{scanner.vendor} {kernel_name(scanner)}"
         file = str(folder / _name_file(sample.index))
         return replace(sample, file=file, index=0, scanner=group, acquisition=group)
-
-    def _choose_pathology(self, sample: Sample, seed: int) -> Pathology:
-        return choose_pathology(self.task, sample, seed)
 
 
 def draw_labels(task: SyntheticTask, patients: int, seed: int) -> list[int]:
