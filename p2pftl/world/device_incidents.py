@@ -288,7 +288,7 @@ class TubeFailure(DeviceIncident):
     """The tube fails.
 
     Attributes:
-        downtime_h: device hours until the new tube works; 0: drawn from `device.ageing.tube_h`
+        downtime_h: device hours until the new tube works; 0: drawn between 24 and 72
     """
 
     kind: ClassVar[str] = "tube_failure"

@@ -138,12 +138,6 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("device", "{day_s: ^0}", "E118", "must be >= 0.001"),
         ("device", "{history: ^-1}", "E118", "must be >= 0"),
         ("device", "{^histroy: 3}", "E109", "did you mean history?"),
-        ("device", "{qa: {limits: {^mean: 3}}}", "E109", "did you mean mean_hu?"),
-        ("device", "{qa: {repeats: ^0}}", "E118", "must be > 0"),
-        ("device", "{protocol: {kvp: ^60}}", "E118", "must be >= 70"),
-        ("device", "^{protocol: {diameter_mm: 300}}", "E118", "make fov_mm larger"),
-        ("device", "{ageing: ^{repair_h: [8, 2]}}", "E118", "the smaller one first"),
-        ("device", "{workload: {ma: [^-1, 2]}}", "E118", "must be >= 0"),
         ("device", "{measure: ^pixels}", "E126", "sampled, image"),
         ("arrivals", "{rate: ^0}", "E118", "must be > 0"),
         ("arrivals", "{start: ^0}", "E118", "must be > 0"),
@@ -318,16 +312,13 @@ def test_twins_have_no_device_and_no_arrivals_unless_they_are_given(write: Write
     ) == (25, True, 4.0)
 
 
-def test_the_phantom_follows_the_clinical_settings_unless_its_own_are_given(write: Write) -> None:
+def test_phantom_follows_the_clinical_settings(write: Write) -> None:
     bone = Scanner(kernel="bone", dose=0.5, slice_mm=3)
     device = load_scenario(write(device="{}")).device
     assert device is not None
     assert device.build_simulation_config(bone).protocol == PhantomProtocol(
         kernel="bone", mas=50, slice_mm=3
     )
-    device = load_scenario(write(device="{protocol: {kvp: 100}}")).device
-    assert device is not None
-    assert device.build_simulation_config(bone).protocol == PhantomProtocol(kvp=100)
 
 
 def test_the_cloud_can_be_named_where_there_is_one(write: Write) -> None:

@@ -32,11 +32,7 @@ RICH = {
         " ct-01, at: 1e1}, {kind: ring, twin: ct-02, day: 3, until_day: 4.5, hu: 2}, {kind:"
         " software_upgrade, twin: ct-02, day: 7, kernel: bone}]"
     ),
-    "device": (
-        "{day_s: 60, history: 30, measure: image, quarantine: false, protocol: {size: 256}, qa:"
-        " {limits: {mean_hu: 4}, repeats: 2}, workload: {exams: 5, kvp: [120]}, ageing: {repair_h:"
-        " [1, 3]}, wear: {eta_s: 1e6}}"
-    ),
+    "device": "{day_s: 60, history: 30, measure: image, quarantine: false}",
     "arrivals": "{rate: 60, start: 0.25, keep: 2}",
     "evaluate": "{every: 2}",
     "local_baseline": "true",

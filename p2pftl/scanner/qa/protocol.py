@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Annotated
-
-from annotated_types import Interval
+from dataclasses import dataclass
 
 from p2pftl import codes
 from p2pftl.data.kernel_table import BuiltInKernel, Kernel, KernelCurve, Mtf, find_kernel
@@ -30,19 +27,19 @@ class PhantomProtocol:
         diameter_mm: diameter of the water phantom, mm
         roi_mm2: area of each measured region, mm2
         edge_mm: distance of the four outer regions from the centre, mm
-        mtf: curve of an added kernel, whose group is `kernel`; not a key of the file
+        mtf: curve of an added kernel, whose group is `kernel`
     """
 
-    kvp: Annotated[float, Interval(ge=70, le=140)] = 120.0
-    mas: Annotated[float, Interval(gt=0, le=MAX_MAS)] = 200.0
-    slice_mm: Annotated[float, Interval(ge=0.5, le=10)] = 5.0
+    kvp: float = 120.0
+    mas: float = 200.0
+    slice_mm: float = 5.0
     kernel: BuiltInKernel = "standard"
-    size: Annotated[int, Interval(ge=64, le=1024)] = 512
-    fov_mm: Annotated[float, Interval(ge=220, le=700)] = 250.0
-    diameter_mm: Annotated[float, Interval(ge=120, le=600)] = 200.0
-    roi_mm2: Annotated[float, Interval(gt=0, le=10_000)] = 400.0
-    edge_mm: Annotated[float, Interval(gt=0, le=300)] = 70.0
-    mtf: Mtf = field(default=(), metadata={"key": False})
+    size: int = 512
+    fov_mm: float = 250.0
+    diameter_mm: float = 200.0
+    roi_mm2: float = 400.0
+    edge_mm: float = 70.0
+    mtf: Mtf = ()
 
     def __post_init__(self) -> None:
         """Check the values.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from typing import Annotated, Any, Literal
 
 from annotated_types import Interval
@@ -15,15 +15,13 @@ from p2pftl.errors import DataError, P2pftlError, ScenarioError
 from p2pftl.plugins.registry import get_policy_name
 from p2pftl.plugins.requirements import Conflict
 from p2pftl.scanner.qa import protocol as phantoms
-from p2pftl.scanner.qa.verdicts import QaPolicy
-from p2pftl.scanner.simulator.config import Ageing, PatientWorkload, SimulationConfig
+from p2pftl.scanner.simulator.config import SimulationConfig
 from p2pftl.scanner.simulator.faults import (
     ScheduledFault,
     affects_images,
     find_rescan_reason,
     validate_faults,
 )
-from p2pftl.scanner.state.tube import TubeConstants
 from p2pftl.world.device_incidents import convert_to_seconds
 from p2pftl.world.incidents import DeviceFault, Incident
 from p2pftl.world.world import World
@@ -41,42 +39,19 @@ class DeviceSection:
         measure: how the daily phantom is measured, "sampled" (values drawn from their distribution)
             or "image" (an image is simulated and analysed)
         quarantine: leave out studies acquired in quarantine, and send no updates meanwhile
-        protocol: settings for the scan of the phantom, null for the clinical settings of each
-            scanner
-        qa: limits and control charts of the quality assurance
-        workload: number and kind of patients per day
-        ageing: gradual changes of the scanner
-        wear: constants for the wear of the X-ray tube
     """
 
     day_s: Annotated[float, Interval(ge=1e-3, le=1e9)] = 86_400.0
     history: Annotated[int, Interval(ge=0, le=10_000)] = 25
     measure: Literal["sampled", "image"] = "sampled"
     quarantine: bool = True
-    protocol: phantoms.PhantomProtocol | None = None
-    qa: QaPolicy = field(default_factory=QaPolicy)
-    workload: PatientWorkload = field(default_factory=PatientWorkload)
-    ageing: Ageing = field(default_factory=Ageing)
-    wear: TubeConstants = field(default_factory=TubeConstants)
-
-    def __post_init__(self) -> None:
-        """Check the protocol of the phantom.
-
-        Raises:
-            ScenarioError: E118 if the phantom cannot be scanned with it
-        """
-        self.build_simulation_config(Scanner())
 
     def build_simulation_config(self, scanner: Scanner) -> SimulationConfig:
         """Return the settings for the simulation of a device with these clinical settings."""
         return SimulationConfig(
             day_s=self.day_s,
             measure=self.measure,
-            protocol=self.protocol or phantoms.PhantomProtocol.from_scanner(scanner),
-            policy=self.qa,
-            workload=self.workload,
-            ageing=self.ageing,
-            wear=self.wear,
+            protocol=phantoms.PhantomProtocol.from_scanner(scanner),
             history=self.history,
         )
 

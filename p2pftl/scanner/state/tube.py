@@ -12,10 +12,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated
 
 import numpy as np
-from annotated_types import Ge, Gt, Interval
 
 J_PER_HEAT_UNIT = 0.71
 SECONDS_PER_DAY = 86_400.0
@@ -40,17 +38,17 @@ class TubeConstants:
             7 years that suppliers name
     """
 
-    cap_MHU: Annotated[float, Gt(0)] = 8.0  # noqa: N815
-    cool_MHU_min: Annotated[float, Gt(0)] = 1.0  # noqa: N815
-    power_W: Annotated[float, Gt(0)] = 24e3  # noqa: N815
-    exponent: Annotated[float, Ge(0)] = 1.5
-    eta_s: Annotated[float, Gt(0)] = 5e5
-    beta: Annotated[float, Gt(0)] = 3.0
-    arcs_per_s: Annotated[float, Ge(0)] = 2e-5
-    arcs_growth: Annotated[float, Ge(0)] = 5.0
-    loss: Annotated[float, Interval(ge=0, lt=0.5)] = 0.08
-    limit: Annotated[float, Interval(gt=0, le=1)] = 0.9
-    calendar_years: Annotated[float, Gt(0)] = 7.0
+    cap_MHU: float = 8.0  # noqa: N815
+    cool_MHU_min: float = 1.0  # noqa: N815
+    power_W: float = 24e3  # noqa: N815
+    exponent: float = 1.5
+    eta_s: float = 5e5
+    beta: float = 3.0
+    arcs_per_s: float = 2e-5
+    arcs_growth: float = 5.0
+    loss: float = 0.08
+    limit: float = 0.9
+    calendar_years: float = 7.0
 
     @property
     def ageing_per_day(self) -> float:

@@ -535,12 +535,9 @@ def test_a_phantom_is_scanned_with_the_clinical_settings_of_its_scanner():
         lambda: PhantomProtocol(mas=0),
         lambda: PhantomProtocol(slice_mm=20),
         lambda: PhantomProtocol(kernel="sharp"),
-        lambda: SimulationConfig(protocol=PhantomProtocol(diameter_mm=300)),
-        lambda: SimulationConfig(protocol=PhantomProtocol(edge_mm=95)),
-        lambda: Ageing(repair_h=(8.0, 2.0)),
     ],
 )
-def test_a_phantom_or_a_service_that_cannot_be_is_refused(make):
+def test_phantom_protocol_outside_the_model_is_refused(make):
     with pytest.raises(ScenarioError, match="E118"):
         make()
 
