@@ -29,7 +29,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.backbones import build_backbone
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.precision import detect_bf16_instructions, resolve_compute
-from p2pftl.learning.optimizer import FlatOptimizer
+from p2pftl.learning.torch_optimizers import TorchOptimizer
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
 from p2pftl.tasks.classification.policy import Classification
@@ -64,7 +64,7 @@ def floor(backbone: Backbone) -> tuple[Way, Way]:
 def ours(backbone: Backbone, precision: Precision) -> tuple[Way, Way]:
     """Training step and scoring as p2pftl does them."""
     model = build_model(ModelSpec(backbone), CLASSES, 0, Compute(precision, "cpu"))
-    descent = FlatOptimizer(RECIPE, model.flat, model.grad)
+    descent = TorchOptimizer(RECIPE, model.parameters, {})
     images, labels = batch()
 
     def train() -> None:

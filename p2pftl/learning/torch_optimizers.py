@@ -13,7 +13,6 @@ from torch import nn
 from p2pftl import codes
 from p2pftl.errors import ScenarioError, suggest_name
 from p2pftl.learning.config import Recipe
-from p2pftl.learning.optimizer import has_flat_optimizer
 from p2pftl.params import Vector
 
 CLASSES: Mapping[str, type[torch.optim.Optimizer]] = {
@@ -44,6 +43,9 @@ class TorchOptimizer:
         state: Mapping[str, Vector],
     ) -> None:
         cls, arguments = CLASSES[recipe.optimizer], recipe.optimizer_arguments
+        # Fused Adam is several times faster. Fused SGD fails if only some parameters have a state.
+        if _is_standard(recipe) and recipe.optimizer != "sgd":
+            arguments["fused"] = True
         self._state, self._optimizers = state, []
         others = [n for n, p in parameters.items() if recipe.optimizer == "muon" and p.dim() != 2]
         parts = [(cls, arguments, [name for name in parameters if name not in others])]
@@ -79,8 +81,8 @@ def check_optimizer(recipe: Recipe) -> None:
         ScenarioError: E126 if there is no such class, or it cannot be used; E118 if it does not
             take the arguments
     """
-    if has_flat_optimizer(recipe):
-        return
+    if _is_standard(recipe):
+        return  # a trial would import torch's compiler, which takes seconds
     name, where = recipe.optimizer, f"training.optimizer = {recipe.optimizer}"
     if name in UNUSABLE or name not in CLASSES:
         problem = UNUSABLE.get(name, "torch.optim has no such class")
@@ -102,6 +104,11 @@ def check_optimizer(recipe: Recipe) -> None:
             where=where,
             fix=f"see the documentation of torch.optim.{CLASSES[name].__name__}",
         ) from None
+
+
+def _is_standard(recipe: Recipe) -> bool:
+    """Return whether it is SGD, Adam or AdamW, with only arguments that have keys of their own."""
+    return recipe.optimizer in ("sgd", "adam", "adamw") and not recipe.optimizer_args
 
 
 def _check_arguments(cls: type, arguments: Mapping[str, Any], where: str) -> None:

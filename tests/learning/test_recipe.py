@@ -78,6 +78,9 @@ def make_torch_optimizers(name: str, plain: Any, arguments: dict[str, Any]) -> l
     ("name", "keys", "arguments"),
     [
         *((name, {}, {}) for name in sorted(CLASSES.keys() - UNUSABLE.keys() - {"sgd"})),
+        ("sgd", {"momentum": 0.0}, {}),
+        ("sgd", {"momentum": 0.9, "weight_decay": 0.1}, {}),
+        ("adam", {"weight_decay": 0.1}, {}),
         ("sgd", {"momentum": 0.8}, {"nesterov": True}),
         ("adamw", {"weight_decay": 0.5}, {"betas": [0.5, 0.9], "amsgrad": True}),
         ("adam", {}, {"fused": True}),

@@ -164,7 +164,7 @@ def test_kept_memory_makes_two_rounds_one_long_fit(
     assert forgetful.optimizer_state is None
 
 
-def test_memory_survives_a_change_of_what_is_trained(model: FlatModule, start: Vector) -> None:
+def test_optimizer_state_survives_unfreezing(model: FlatModule, start: Vector) -> None:
     policy, keep = GradualUnfreezing(every=1), replace(ADAM, reset_optimizer=False)
     first = study(model, start, recipe=keep, policy=policy, round=0)
     second = study(
@@ -177,10 +177,9 @@ def test_memory_survives_a_change_of_what_is_trained(model: FlatModule, start: V
     )
     assert first.optimizer_state is not None
     assert second.optimizer_state is not None
-    ages = dict(zip(model.layout.names, second.optimizer_state["step"], strict=True))
-    assert ages["head.weight"] == 6
-    assert ages["block3.0.weight"] == 3
-    assert ages["stem.0.weight"] == 0
+    assert second.optimizer_state["head.weight/step"] == 6
+    assert second.optimizer_state["block3.0.weight/step"] == 3
+    assert "stem.0.weight/step" not in second.optimizer_state
     assert {values.dtype for values in second.optimizer_state.values()} == {np.dtype(np.float32)}
 
 

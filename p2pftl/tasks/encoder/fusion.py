@@ -11,9 +11,7 @@ from torch import Tensor
 from torch.nn.functional import layer_norm
 
 from p2pftl import codes
-from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import TrainingDiverged
-from p2pftl.learning.optimizer import FlatOptimizer
 from p2pftl.params import Vector, weighted_sum
 from p2pftl.tasks.encoder.config import Fusion, Masking
 from p2pftl.tasks.encoder.masked_images import compute_masked_loss, draw_masks
@@ -84,11 +82,7 @@ def distil_encoders(
     # the matrices P_k, [teachers, C, C]
     alignments = identity.repeat(len(teachers), 1, 1).to(model.device).requires_grad_()
     alignments.grad = torch.zeros_like(alignments)
-    recipe = Recipe(optimizer="adam", lr=fusion.lr)
-    optimizers = (
-        FlatOptimizer(recipe, model.flat, model.grad),
-        FlatOptimizer(recipe, alignments.data, alignments.grad),
-    )
+    optimizer = torch.optim.Adam([*model.parameters.values(), alignments], fusion.lr, fused=True)
     for step in range(fusion.steps):
         rows = make_generator(seed, "fusion", stage, step).permutation(len(images))[: fusion.batch]
         batch = torch.from_numpy(images[rows])
@@ -105,8 +99,7 @@ def distil_encoders(
             mask = draw_masks(len(batch), batch.shape[-1], masking, generator)
             loss = loss + fusion.masked * compute_masked_loss(model, batch, torch.from_numpy(mask))
         loss.backward()  # type: ignore[no-untyped-call]
-        for optimizer in optimizers:
-            optimizer.step()
+        optimizer.step()
     model.freeze()
     student = model.to_vector()
     if not np.isfinite(student).all():

@@ -115,7 +115,7 @@ def test_steps_and_phases_are_counted(model: Detector, start: np.ndarray) -> Non
 
 
 @pytest.mark.parametrize("optimizer", ["adam", "sgd"])
-def test_remembered_moments_belong_to_their_entries(
+def test_optimizer_state_covers_only_trained_parameters(
     model: Detector, start: np.ndarray, optimizer: str
 ) -> None:
     recipe = Recipe(
@@ -126,15 +126,14 @@ def test_remembered_moments_belong_to_their_entries(
     second = one.train_locally(first.vector, 1, CurrentData(), first.optimizer_state)
     assert first.optimizer_state is not None
     assert second.optimizer_state is not None
-    head = model.layout.ranges(model.layout.names_in_groups(model.layout.depth - 1))[0][0]
-    for name in {"exp_avg", "momentum_buffer"} & first.optimizer_state.keys():
-        assert not first.optimizer_state[name][:head].any()
-        assert second.optimizer_state[name][:head].any()
-    if optimizer == "adam":
-        ages = dict(zip(model.layout.names, second.optimizer_state["step"].tolist(), strict=True))
-        groups = dict(zip(model.layout.names, model.layout.groups, strict=True))
-        last = model.layout.depth - 1
-        assert all(age == {last: 2, last - 1: 1}.get(groups[name], 0) for name, age in ages.items())
+    moment, last = "exp_avg" if optimizer == "adam" else "momentum_buffer", model.layout.depth - 1
+    groups = dict(zip(model.layout.names, model.layout.groups, strict=True))
+    for name in model.parameters:
+        steps = {last: 2, last - 1: 1}.get(groups[name], 0)
+        assert (f"{name}/{moment}" in first.optimizer_state) == (steps == 2)
+        assert np.any(second.optimizer_state.get(f"{name}/{moment}", 0)) == (steps > 0)
+        if optimizer == "adam":
+            assert second.optimizer_state.get(f"{name}/step", 0) == steps
 
 
 def test_the_loss_of_the_policy_counts(model: Detector, start: np.ndarray) -> None:

@@ -83,7 +83,7 @@ def test_a_score_is_under_the_same_masks_in_every_round() -> None:
     )
 
 
-def test_an_optimiser_that_remembers_goes_on_where_it_was() -> None:
+def test_optimizer_state_carries_over_to_the_next_round() -> None:
     recipe = Recipe(optimizer="adam", lr=1e-3, batch=8, epochs=1, reset_optimizer=False)
     first = task(recipe).train_locally(START, 0, CurrentData(), None)
     assert first.optimizer_state is not None
@@ -93,7 +93,7 @@ def test_an_optimiser_that_remembers_goes_on_where_it_was() -> None:
     )
     assert again.vector.tobytes() != fresh.vector.tobytes()
     assert again.optimizer_state is not None
-    assert float(again.optimizer_state["step"].max()) == 10
+    assert {float(n) for key, n in again.optimizer_state.items() if key.endswith("/step")} == {10}
 
 
 def test_a_scene_s_images_take_the_place_of_the_task_s_own() -> None:

@@ -68,14 +68,14 @@ def test_the_same_fit_gives_the_same_bytes_whatever_the_network_did_before() -> 
     assert (first.steps, first.samples) == (2, 6)
 
 
-def test_the_optimizer_remembers() -> None:
+def test_optimizer_state_carries_over_to_the_next_round() -> None:
     task = build()
     first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
     warm = task.train_locally(first.vector, 1, CurrentData(), first.optimizer_state)
     cold = task.train_locally(first.vector, 1, CurrentData(), None)
     assert (warm.vector != cold.vector).any()
     assert warm.optimizer_state is not None
-    assert set(warm.optimizer_state["step"]) == {4.0}
+    assert {float(n) for key, n in warm.optimizer_state.items() if key.endswith("/step")} == {4}
 
 
 @pytest.mark.parametrize(
