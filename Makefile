@@ -43,8 +43,6 @@ test: $(DEV)
 
 test-all: $(VENV)/docs-ready
 	$(INSTALL) --editable '.[mlflow,wandb]'
-	@# dp-accounting asks for an older attrs than ours, and works with ours
-	$(INSTALL) --no-deps dp-accounting dm-tree
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not live' $(TESTS)
 
 test-live:

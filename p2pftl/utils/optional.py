@@ -26,7 +26,7 @@ _PACKAGES = {
     "sklearn": "scikit-learn",
 }
 _MODULES = {package: module for module, package in _PACKAGES.items()}
-_FOR_DEVELOPERS = ("accounting", "dev", "docs")
+_FOR_DEVELOPERS = ("dev", "docs")
 
 
 def list_extras() -> list[str]:

@@ -39,7 +39,7 @@ PAGES = (
 )
 GENERATED = ("docs/reference/commands.md", "docs/reference/scenario-keys.md")
 SCRIPTS = {"optuna_search"}  # no policies; tests/project/test_search.py runs it
-EXAMPLES = sorted({page.stem for page in (ROOT / "examples").glob("*.py")} - SCRIPTS)
+EXAMPLES = sorted({page.stem for page in (ROOT / "examples").glob("[!_]*.py")} - SCRIPTS)
 # pages whose commands need more than this process -> the file with the test that runs them
 RUN_ELSEWHERE = {
     "docs/tutorials/own-images.md": "tests/project/test_distribution.py",

@@ -1,12 +1,14 @@
-"""Test the Renyi accountant against Google's dp-accounting, and noise calibration."""
+"""Test the Renyi accountant against Google's dp-accounting and numerical integration."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import numpy as np
 import pytest
-from scipy.special import logsumexp
 
-from p2pftl.learning.privacy.accounting import compute_epsilon, compute_renyi_divergence, find_noise
+from p2pftl.learning.privacy.accounting import RENYI_ORDERS, compute_epsilon, find_noise
 
 SETTINGS = (
     (0.6, 100, 1e-5), (0.8, 1000, 1e-6), (1, 1, 1e-5), (1, 200, 1e-5), (1.1, 10000, 1e-5),
@@ -36,36 +38,41 @@ GOLDEN = {
     ),
 }  # fmt: skip
 """Sampling rate -> epsilon of dp-accounting 0.6.0's RdpAccountant for each of `SETTINGS`."""
-CASES = [
-    (rate, *setting, theirs)
-    for rate, values in GOLDEN.items()
-    for setting, theirs in zip(SETTINGS, values, strict=True)
-]
 
 
-def test_epsilon_is_never_below_that_of_dp_accounting_nor_a_percent_above() -> None:
-    assert len(CASES) == 50
-    for *case, theirs in CASES:
-        assert theirs <= compute_epsilon(*case) <= 1.01 * theirs, case
+def integrate_epsilon(rate: float, noise: float, steps: int, delta: float) -> float:
+    """Integrate the definition of the divergence, and convert it as Canonne et al. 2020 do."""
+    epsilons = []
+    for order in RENYI_ORDERS:
+        z = np.arange(-12, 12 + order / noise, 0.1)
+        ratio = np.logaddexp(np.log1p(-rate), np.log(rate) + z / noise - 0.5 / noise**2)
+        moment = np.logaddexp.reduce(order * ratio - z**2 / 2) + np.log(0.1 / np.sqrt(2 * np.pi))
+        epsilons.append((steps * moment - np.log(delta * order)) / (order - 1))
+    return float(min(epsilons + np.log1p(-1 / RENYI_ORDERS)))
+
+
+@pytest.mark.parametrize("rate", [0.01, 0.001, 0.05, 0.25, 1])
+@pytest.mark.slow_after_first
+def test_epsilon_agrees_with_dp_accounting_and_is_never_below_the_integral(rate: float) -> None:
+    for setting, theirs in zip(SETTINGS, GOLDEN[rate], strict=True):
+        epsilon = compute_epsilon(rate, *setting)
+        exact = integrate_epsilon(rate, *setting) if rate < 1 else theirs
+        assert exact <= epsilon <= 1.00001 * min(exact, theirs), setting
+        # dp-accounting overestimates the small fractional orders, which decide a large epsilon.
+        if theirs < 10:
+            assert epsilon == pytest.approx(theirs, rel=1e-3), setting
 
 
 @pytest.mark.slow
-def test_dp_accounting_itself_says_the_same() -> None:
-    library = pytest.importorskip("dp_accounting", reason="`make test-all` installs it")
-    for rate, noise, steps, delta, golden in CASES:
-        accountant = library.rdp.RdpAccountant()
-        event = library.PoissonSampledDpEvent(rate, library.GaussianDpEvent(noise))
-        theirs = accountant.compose(event, steps).get_epsilon(delta)
-        assert theirs == pytest.approx(golden, rel=1e-7)
-        assert theirs <= compute_epsilon(rate, noise, steps, delta) <= 1.01 * theirs
-
-
-@pytest.mark.parametrize("order", [1.5, 2.5, 3, 7.3])
-def test_the_series_is_no_smaller_than_the_integral_that_it_bounds(order: float) -> None:
-    rate, z = 0.2, np.arange(-15, 25, 0.01)
-    logs = order * np.log(1 - rate + rate * np.exp(z - 0.5)) - z**2 / 2
-    exact = (logsumexp(logs) + np.log(0.01 / np.sqrt(2 * np.pi))) / (order - 1)
-    assert compute_renyi_divergence(order, rate, 1.0) >= exact * (1 - 1e-9)
+def test_accountant_imports_torch_late_and_leaves_logging_unconfigured() -> None:
+    code = """
+import logging, sys
+from p2pftl.learning.privacy.accounting import compute_epsilon
+assert "torch" not in sys.modules
+compute_epsilon(1.0, 1.0, 1, 1e-5)
+assert not logging.getLogger().handlers
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_the_noise_that_is_found_is_the_least_that_keeps_the_epsilon() -> None:

@@ -1,0 +1,1 @@
+"""Examples. Without this file, the package `examples` that Opacus installs would hide them."""
