@@ -67,7 +67,7 @@ class ModelSection(Section):
         built_in = super().__get_pydantic_json_schema__(schema, handler)
         reference = {"type": "string", "pattern": f"^({_REFERENCE})$"}
         built_in_keys, pretrained_keys, custom_keys = (
-            build_form(spec).model_json_schema()["properties"]
+            build_form(spec).json_schema()["properties"]
             for spec in (ModelSpec, PretrainedSpec, CustomModelSpec)
         )
         named = {

@@ -353,7 +353,7 @@ class Scenario:
 
 def build_json_schema() -> Mapping[str, Any]:
     """Return the JSON schema of a scenario file, with all installed policies."""
-    schema = build_form(Scenario).model_json_schema()
+    schema = build_form(Scenario).json_schema()
     optional = {"name", "seed"}  # `load_scenario` chooses them if they are missing
     schema["required"] = [key for key in schema["required"] if key not in optional]
     for key in POLICY_KEYS:  # `method` supplies their `use`

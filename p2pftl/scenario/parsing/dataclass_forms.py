@@ -18,18 +18,18 @@ from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, NotRequired, cast, get_args, get_origin, get_type_hints
 
 from pydantic import (
-    BaseModel,
-    ConfigDict,
     Field,
     PydanticUserError,
+    TypeAdapter,
     ValidationError,
     ValidationInfo,
-    create_model,
+    with_config,
 )
-from pydantic_core import CoreSchema, PydanticCustomError, core_schema
+from pydantic_core import CoreSchema, PydanticCustomError, core_schema, to_jsonable_python
+from typing_extensions import TypedDict  # pydantic refuses that of `typing` before Python 3.12
 
 from p2pftl import codes
 from p2pftl.errors import P2pftlError, suggest_name
@@ -74,17 +74,24 @@ def make_validation_error(
     )
 
 
-class Form(BaseModel):
-    """Base class of the generated pydantic models; rejects unknown keys."""
+@cache
+def build_form(cls: type, **options: Any) -> TypeAdapter[dict[str, Any]]:
+    """Return the validator of the keys of a dataclass; `options` as for `_list_key_types`.
 
-    model_config = ConfigDict(extra="forbid", frozen=True, protected_namespaces=())
+    It adapts a TypedDict, not the dataclass: some fields are no keys, a policy shares its mapping
+    with its holder, and paths must be absolute before `__post_init__` runs.
+    """
+    name = options.get("use") or cls.__name__
+    form = cast(Any, TypedDict)(name, _list_key_types(cls, **options))
+    form.__doc__ = _summarize_docstring(cls)
+    return TypeAdapter(with_config(extra="forbid")(form))
 
 
 @cache
-def build_form(
+def _list_key_types(
     cls: type, use: str = "", key: str = "use", holder: type | None = None, slot: str = ""
-) -> type[Form]:
-    """Return the form of a dataclass.
+) -> dict[str, Any]:
+    """Return the annotation of each key of a dataclass.
 
     Args:
         use: name of the policy if `cls` is one
@@ -94,17 +101,15 @@ def build_form(
     """
     fields: dict[str, Any] = {}
     if use:
-        fields["f_" + key] = (Literal[use], Field(alias=key, description=_summarize_docstring(cls)))
+        fields[key] = Annotated[Literal[use], Field(description=_summarize_docstring(cls))]
     for owner in (holder, cls):
         if owner is None:
             continue
         for item in dataclasses.fields(owner):
             is_slot = owner is holder and item.name == slot
             if item.init and not is_slot and item.metadata.get("key", True):
-                fields.setdefault("f_" + item.name, _build_field(owner, item))
-    form = create_model(use or cls.__name__, __base__=Form, **fields)
-    form.__doc__ = _summarize_docstring(cls)
-    return form
+                fields.setdefault(item.name, _build_field(owner, item))
+    return fields
 
 
 def fill_form(cls: type, value: Mapping[str, Any], folder: Path | None, **options: Any) -> Any:
@@ -122,13 +127,9 @@ def fill_form(cls: type, value: Mapping[str, Any], folder: Path | None, **option
         if key not in allowed:
             fix = suggest_name(key, allowed)
             raise make_validation_error(codes.UNKNOWN_KEY, "unknown key", fix, at=(key,), key=True)
-    checked = build_form(cls, **options).model_validate_json(
+    given = build_form(cls, **options).validate_json(
         json.dumps(value), strict=True, context={"folder": folder}
     )
-    given = {
-        str(type(checked).model_fields[name].alias): getattr(checked, name)
-        for name in checked.model_fields_set
-    }
     if slot := options.get("slot", ""):
         policy = make_instance(cls, _select_fields(cls, given), folder)
         return make_instance(
@@ -175,7 +176,7 @@ class Policy:
 
     Attributes:
         interface: kind of policy, such as "codec"
-        slot: see `build_form`
+        slot: see `_list_key_types`
         excluded: names that are not allowed here
     """
 
@@ -202,13 +203,13 @@ class Policy:
             name: build_form(find_policy(self.interface, name), use=name, key=self.key, **holder)
             for name in self._list_allowed()
         }
+        choices = [handler(form.core_schema) for form in forms.values()]
         # Policies whose only required key is their name can be written as the name alone.
         without_settings = [
             name
-            for name, form in forms.items()
-            if sum(field.is_required() for field in form.model_fields.values()) == 1
+            for name, choice in zip(forms, choices, strict=True)
+            if choice["required"] == [self.key]
         ]
-        choices = [handler(form.__pydantic_core_schema__) for form in forms.values()]
         reference = {
             "type": "string",
             "pattern": f"^{REFERENCE_PATTERN}$",
@@ -305,7 +306,7 @@ class Section:
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: Any) -> dict[str, Any]:
         described: dict[str, Any] = handler(
-            build_form(_get_schema_metadata(schema)["section"]).__pydantic_core_schema__
+            build_form(_get_schema_metadata(schema)["section"]).core_schema
         )
         return described
 
@@ -328,7 +329,7 @@ def _get_schema_metadata(schema: CoreSchema) -> dict[str, Any]:
 
 def list_form_keys(cls: type, **options: Any) -> list[str]:
     """Return the allowed keys of a dataclass; `options` as for `build_form`."""
-    return [str(field.alias) for field in build_form(cls, **options).model_fields.values()]
+    return list(_list_key_types(cls, **options))
 
 
 def find_registered_name(interface: str, policy: object) -> str:
@@ -423,19 +424,20 @@ def _select_fields(cls: type, given: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _build_field(owner: type, item: dataclasses.Field[Any]) -> tuple[Any, Any]:
-    hint = _read_type_hints(owner)[item.name]
-    options: dict[str, Any] = {
-        "alias": item.name,
-        "description": _describe_fields(owner).get(item.name),
-    }
-    if isinstance(item.default_factory, DefaultPolicy):
-        options["json_schema_extra"] = {"default": item.default_factory.name}
-    if item.default is not dataclasses.MISSING:
-        return hint, Field(item.default, **options)
-    if item.default_factory is not dataclasses.MISSING:
-        return hint, Field(default_factory=item.default_factory, **options)
-    return hint, Field(**options)
+def _build_field(owner: type, item: dataclasses.Field[Any]) -> Any:
+    """Return the annotation of a key. Its default is only shown; the dataclass applies it."""
+    factory = item.default_factory
+    default = factory.name if isinstance(factory, DefaultPolicy) else item.default
+
+    def show_default(schema: dict[str, Any]) -> None:
+        if default is not dataclasses.MISSING:
+            schema["default"] = to_jsonable_python(default)
+
+    field = Field(
+        description=_describe_fields(owner).get(item.name), json_schema_extra=show_default
+    )
+    hint: Any = Annotated[_read_type_hints(owner)[item.name], field]
+    return hint if default is factory is dataclasses.MISSING else NotRequired[hint]
 
 
 @cache
