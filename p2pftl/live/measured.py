@@ -19,6 +19,7 @@ from p2pftl.live.node.view import NetworkView
 from p2pftl.live.site_plan import TERMS_FOLDER, locate_data
 from p2pftl.plugins.policy_files import copy_policy_files
 from p2pftl.results import record
+from p2pftl.scenario.cost import predict_training_time
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
@@ -54,7 +55,11 @@ def write_measured_scenario(site: Site, terms: Terms, view: NetworkView, out: Pa
     values |= _describe_network(terms.outline, statuses, _list_outages(folder))
     plan = compile_plan(load_values(values, path))
     for name, status in measured.items():
-        speed = plan.scanners[name].speed * plan.predict_training_time(name) / status.busy_seconds
+        speed = (
+            plan.scanners[name].speed
+            * predict_training_time(plan, plan.layout, name)
+            / status.busy_seconds
+        )
         values["twins"][name] = values["twins"].get(name, {}) | {"speed": float(f"{speed:.4g}")}
     scenario = load_values(values, path)
     try:

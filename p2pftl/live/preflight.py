@@ -69,7 +69,7 @@ def check_site(admission: Admission) -> Iterator[Finding]:
                 admission.file, read_site_data(admission.file, site, admission.folder), call
             )
             check_privacy_limit(admission, plan)
-            message_bytes = plan.dataless.predict_cost()["message_bytes"]
+            message_bytes = plan.dataless.cost["message_bytes"]
             for name, twin_plan in plan.twins.items():
                 yield from _check_twin(admission, name, twin_plan)
             yield from _check_pacs(admission.site.config.pacs, plan.dataless)

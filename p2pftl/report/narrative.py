@@ -16,8 +16,7 @@ from p2pftl.results.formatting import (
     format_times,
 )
 from p2pftl.results.history import IncidentSpan, RunHistory
-from p2pftl.results.run_state import RunState
-from p2pftl.results.run_status import CLOUD
+from p2pftl.results.run_state import CLOUD, RunState
 from p2pftl.results.sites import name_total
 from p2pftl.results.summary import SummaryDict, read_metrics
 from p2pftl.tasks.interfaces import join_names

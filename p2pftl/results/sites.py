@@ -7,8 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from p2pftl.metrics import MetricSet
-from p2pftl.results.run_state import RunState
-from p2pftl.results.run_status import VACANT
+from p2pftl.results.run_state import VACANT, RunState
 
 
 def summarize_sites(state: RunState) -> dict[str, Any]:

@@ -17,8 +17,7 @@ from p2pftl.events import Event
 from p2pftl.metrics import Metric, MetricSet
 from p2pftl.results.own_prior import summarize_own_prior
 from p2pftl.results.privacy import summarize_privacy
-from p2pftl.results.run_state import RunState
-from p2pftl.results.run_status import ParticipantStatus
+from p2pftl.results.run_state import ParticipantStatus, RunState
 from p2pftl.results.scanners.fleet import ScannerState
 from p2pftl.results.sites import summarize_sites
 from p2pftl.utils.atomic_write import write_atomically

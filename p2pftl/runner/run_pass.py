@@ -32,6 +32,7 @@ from p2pftl.runner.round_check import RoundCheck
 from p2pftl.runner.run_folder import MODELS_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.runner.run_keys import create_run_keys, load_run_keys
 from p2pftl.runner.signals import InterruptHandler
+from p2pftl.scenario.cost import predict_evaluation_interval
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
@@ -188,7 +189,9 @@ class RunPass:
             first_steps,
             incident_events(plan.world.timeline()),
             pause_requested=saver.is_due,
-            pause_every=plan.predict_evaluation_interval() if plan.scenario.stop else math.inf,
+            pause_every=predict_evaluation_interval(plan, plan.layout)
+            if plan.scenario.stop
+            else math.inf,
             saved=checkpoint.contents["conductor"] if checkpoint else None,
         )
 

@@ -66,7 +66,7 @@ class SourceStage:
 
     def facts(self) -> dict[str, Any]:
         """Return the facts of the source task that the plan shows, with its predicted cost."""
-        data, cost = self.federation.catalogue, self.plan.predict_cost()
+        data, cost = self.federation.catalogue, self.plan.cost
         return {
             "name": self.scenario.name,
             "seed": self.scenario.seed,

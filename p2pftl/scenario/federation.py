@@ -16,7 +16,7 @@ from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.split import ScannerSplit
 from p2pftl.errors import DataError, ScenarioError
 from p2pftl.learning.config import PretrainedSpec
-from p2pftl.learning.distillation.extension import has_extra_parameters
+from p2pftl.learning.distillation.extension import extend_transfer, has_extra_parameters
 from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
 from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
 from p2pftl.scanner.simulator.section import check_devices
@@ -167,6 +167,11 @@ class Federation:
             saved_every=scenario.checkpoint.every,
             max_samples={name: studies * len(shard.train) for name, shard in self.shards.items()},
         )
+
+    @property
+    def transfer(self) -> Any:
+        """The policy that selects the trained and the shared elements of a twin's parameters."""
+        return extend_transfer(self.scenario.transfer, self.scenario.knowledge)
 
     def pack_processes(self, cores: int) -> Packing:
         """Distribute the participants to processes.

@@ -17,11 +17,12 @@ from p2pftl.learning.config import Compute
 from p2pftl.learning.distillation.extension import (
     strip_extra_layout,
 )
+from p2pftl.params import ParameterLayout
 from p2pftl.plugins.policy_files import find_policy_files
 from p2pftl.plugins.registry import get_policy_name
 from p2pftl.protocol.security.keys import KeyStore
 from p2pftl.scanner.simulator.section import describe_devices, list_invisible_faults
-from p2pftl.scenario.cost import SAMPLED_ROUNDS, CostedFederation
+from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_shared, predict_cost
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
 from p2pftl.scenario.pretraining import describe_pretraining
@@ -39,10 +40,12 @@ POLICIES = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan(CostedFederation):
+class Plan(Federation):
     """A federation together with the model that it trains.
 
     Attributes:
+        layout: parameter layout of a twin: its model, followed by the extra parameters of the
+            knowledge policy
         compute: settings of the computation; "auto" is replaced by a precision, because all
             processes of a run must use the same one
         normalisation: `mean` and `std` of the network's input per channel, if it has any
@@ -50,6 +53,7 @@ class Plan(CostedFederation):
         devices: facts about the device of each twin, empty without devices
     """
 
+    layout: ParameterLayout
     compute: Compute
     normalisation: Mapping[str, Any]
     devices: Mapping[str, Any]
@@ -60,6 +64,11 @@ class Plan(CostedFederation):
         """Noise and steps of each twin that trains; empty without the section `privacy`."""
         shards = {name: s for name, s in self.shards.items() if name not in self.held_out_twins}
         return plan_privacy(self.scenario, self.layout, shards, self.world)
+
+    @cached_property
+    def cost(self) -> dict[str, Any]:
+        """Predicted traffic and duration of the run."""
+        return predict_cost(self, self.layout)
 
     def make_participant_factory(
         self, previews: Path | None, keys: KeyStore | None = None, *, on_cluster: bool = False
@@ -133,7 +142,7 @@ class Plan(CostedFederation):
             "topology": self._describe_topology(),
             "cloud": self._describe_cloud(),
             "incidents": self.world.timeline(),
-            "predicted": self.predict_cost(),
+            "predicted": self.cost,
             "model": self._describe_model(),
             "policies": {
                 interface: get_policy_name(policy)
@@ -157,7 +166,7 @@ class Plan(CostedFederation):
         facts = {
             "backbone": scenario.network,
             "parameters": layout.size + layout.frozen,
-            "shared": self._count_shared(0),
+            "shared": count_shared(self, self.layout, 0),
             "digest": self.layout.digest,
             "precision": self.compute.precision,
             "embedding": scenario.model.embedding,
@@ -284,7 +293,7 @@ class Plan(CostedFederation):
 
     def _note_late_incidents(self) -> list[str]:
         """Return a note for each incident or attack after the predicted end of the run."""
-        end = self.predict_cost()["virtual_seconds"]
+        end = self.cost["virtual_seconds"]
         attacks = [{"kind": "attack", "at": attack.at} for attack in self.scenario.attacks]
         return [
             f"{codes.AFTER_END_OF_RUN} {incident['kind']} at {incident['at']:g} s may never happen:"

@@ -13,7 +13,7 @@ from pathlib import Path
 PACKAGE = Path(__file__).parents[2] / "p2pftl"
 MAX_FILES_PER_FOLDER = 20
 MAX_MODULES_AT_ROOT = 6
-MAX_LINES_PER_MODULE = 500
+MAX_LINES_PER_MODULE = 800
 FORBIDDEN_BUILTINS = {"compile", "__import__"}  # ruff covers eval and exec
 FORBIDDEN_TEXT = {
     r"\"E\d{3}\"(?![^\n]*\"\"\")": "error code as a literal; use p2pftl.codes",

@@ -73,7 +73,7 @@ def test_plan_warns_of_relays_and_claims_no_filter(tmp_path: Path, synthetic_cac
     scenario = load_scenario(write(tmp_path, method="gossip_exact", attacks=attacks))
     assert scenario.update_filter
     assert not scenario.filters_updates
-    [note] = compile_plan(scenario).predict_cost()["notes"]
+    [note] = compile_plan(scenario).cost["notes"]
     assert "relay" in note
 
 

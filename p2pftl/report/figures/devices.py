@@ -12,7 +12,7 @@ from p2pftl.report.figures.scanner_charts import ControlChart, Points
 from p2pftl.results.formatting import format_count
 from p2pftl.results.history import RunHistory
 from p2pftl.results.run_record import RunRecord
-from p2pftl.results.run_status import CLOUD
+from p2pftl.results.run_state import CLOUD
 from p2pftl.results.scanners.device_history import LIFECYCLE_LABELS, Phantom
 from p2pftl.results.scanners.record import ScannerRecord
 from p2pftl.scanner.qa.verdicts import QaPolicy

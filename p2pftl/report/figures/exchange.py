@@ -12,7 +12,7 @@ from p2pftl.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.report.figures.rows import MAX_ROWS, BarChart, Period, TimelineChart
 from p2pftl.results.history import RunHistory
 from p2pftl.results.run_record import RunRecord
-from p2pftl.results.run_status import CLOUD
+from p2pftl.results.run_state import CLOUD
 from p2pftl.scanner.simulator.faults import FAULT_KINDS, INSTANT_FAULTS
 
 MAX_SENDERS = MAX_TIMELINE_ROWS = MAX_NUMBERED_INCIDENTS = 40

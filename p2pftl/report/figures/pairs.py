@@ -20,7 +20,7 @@ from p2pftl.report.figures.figure import (
     VERMILION,
 )
 from p2pftl.results.formatting import format_bytes
-from p2pftl.results.run_status import CLOUD
+from p2pftl.results.run_state import CLOUD
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

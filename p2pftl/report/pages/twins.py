@@ -9,7 +9,7 @@ from typing import Any
 from p2pftl.metrics import Metric
 from p2pftl.results.formatting import format_bytes, format_difference, format_metric, format_scanner
 from p2pftl.results.run_record import RunRecord
-from p2pftl.results.run_status import VACANT
+from p2pftl.results.run_state import VACANT
 from p2pftl.results.sites import name_total
 from p2pftl.results.table import Cell, Table
 from p2pftl.utils.terminal_text import join_names

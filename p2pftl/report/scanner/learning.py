@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pftl.events import UpdateWithheld
 from p2pftl.results.history import MergeWeight
 from p2pftl.results.run_record import RunRecord
-from p2pftl.results.run_status import CLOUD
+from p2pftl.results.run_state import CLOUD
 from p2pftl.results.scanners.device_history import QuarantineWindow
 from p2pftl.results.scanners.fleet import ScannerState
 from p2pftl.results.table import Table

@@ -18,8 +18,7 @@ from p2pftl.results.formatting import (
     format_wall_time,
 )
 from p2pftl.results.privacy import list_noise_warnings
-from p2pftl.results.run_state import RunState
-from p2pftl.results.run_status import TickerNote
+from p2pftl.results.run_state import RunState, TickerNote
 from p2pftl.results.suspicion import abbreviate_names
 from p2pftl.utils.terminal_text import print_text
 

@@ -16,8 +16,7 @@ from p2pftl.results.formatting import (
     format_metric,
     format_seconds,
 )
-from p2pftl.results.run_state import RunState
-from p2pftl.results.run_status import ParticipantStatus
+from p2pftl.results.run_state import ParticipantStatus, RunState
 from p2pftl.results.scanners.fleet import ScannerState
 
 BAR_CHARACTERS = "▁▂▃▄▅▆▇█"

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +21,10 @@ import ray
 from ray.exceptions import ActorUnschedulableError, RayActorError, RayError, RayTaskError
 
 from p2pftl import codes
-from p2pftl.errors import CheckpointError, P2pftlError
+from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
 from p2pftl.params import Vector
+from p2pftl.protocol.security.keys import PrivateKeys
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.interfaces import (
     ExecutorReport,
@@ -30,15 +33,25 @@ from p2pftl.simulation.interfaces import (
     ParticipantsDied,
     T,
 )
-from p2pftl.simulation.ray.actor_groups import ACTOR_TIMEOUT, ActorGroups, get_actor_result
-from p2pftl.simulation.ray.actor_pool import ACTOR_START_TIMEOUT, ANSWER_TIMEOUT
-from p2pftl.simulation.ray.reports import ActorMoves, ActorNews
+from p2pftl.simulation.ray.actor_pool import ACTOR_START_TIMEOUT, ANSWER_TIMEOUT, ActorRegistry
+from p2pftl.simulation.ray.cluster import RayCluster
+from p2pftl.simulation.ray.placement import DeviceChoice, split_by_data_location
+from p2pftl.simulation.ray.reports import ActorFailure, ActorMoves, ActorNews, MessageId
+from p2pftl.simulation.ray.watchdog import ActorWatchdog
 from p2pftl.simulation.worker import (
+    AdvanceOrder,
     ModelQuery,
+    ParticipantBuilder,
+    split_private_keys,
 )
+from p2pftl.utils.terminal_text import format_count
+from p2pftl.world.topology import CLOUD
+
+ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a message to arrive
+MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
 
 
-class RayExecutor(ActorGroups):
+class RayExecutor:
     """Executor that runs the participants as Ray actors.
 
     Args:
@@ -49,6 +62,267 @@ class RayExecutor(ActorGroups):
     Raises:
         UsageError: E604 if the cluster cannot be reached
     """
+
+    def __init__(
+        self,
+        *,
+        run: str,
+        address: str | None = None,
+        notice: Callable[[str], None] = lambda text: None,
+        device: DeviceChoice = "auto",
+    ) -> None:
+        self.cluster = RayCluster(address, run)
+        self.notice = notice
+        self.device = device
+        self._actors = ActorRegistry(self.cluster, device)
+        self._actor_numbers: dict[str, int] = {}
+        self._run = 0  # number of calls of `start`
+        self._worker_arguments: tuple[Any, Any] = (None, None)  # references to builder and store
+        self._private_keys: Mapping[str, PrivateKeys] = {}
+        self._moved: list[str] = []  # participants that got another actor since the start
+        self._orders: dict[int, list[AdvanceOrder]] = {}
+        self._awaited: dict[Any, int] = {}  # reference to the next news -> actor number
+        self._reports: list[ExecutorReport] = []
+        self._in_flight: dict[MessageId, str] = {}  # message -> receiver
+        # messages that arrived before their sender reported them
+        self._delivered_early: set[MessageId] = set()
+        # dead participant -> actor for its revival, None if there is none
+        self._replacements: dict[str, int | None] = {}
+        self._unfinished: set[str] = set()  # twins with rounds to do
+        self.cluster.connect()
+        self._watchdog = ActorWatchdog(self._actors)
+
+    @property
+    def dashboard(self) -> str:
+        """URL of Ray's dashboard, "" if there is none."""
+        return self.cluster.dashboard
+
+    @property
+    def cores(self) -> int:
+        """Number of cores of all machines that are up."""
+        return max(1, int(sum(machine.cores for machine in self.cluster.machines())))
+
+    def process(self, name: str) -> int:
+        """Return the process id of a participant's actor on its machine."""
+        return self._actors.locate(self._actor_numbers[name]).pid
+
+    def machine(self, name: str) -> str:
+        """Return Ray's id of the machine where a participant's actor runs."""
+        return self._actors.locate(self._actor_numbers[name]).ray_machine
+
+    def start_torch_import(self, worker_groups: Sequence[Sequence[str]]) -> None:
+        """Start the actors, and let them import torch while the plan is made."""
+        self._assign_actors(split_by_data_location(worker_groups, self.cluster.machines()))
+        for number in sorted(set(self._actor_numbers.values())):  # the cloud scores its model too
+            self._actors[number].actor.import_torch.remote()
+
+    def run_with_torch(self, function: Callable[[], T]) -> T:
+        """Call `function` in an actor that `start_torch_import` started, if there is one."""
+        name = next((name for name in self._actor_numbers if name != CLOUD), None)
+        if name is None:
+            return function()
+        self.notice("importing torch")
+        while True:
+            number = self._actor_numbers[name]
+            try:
+                result: T = get_actor_result(
+                    self._actors[number].actor.call.remote(function), timeout=ACTOR_TIMEOUT
+                )
+            except RayError as error:
+                self._restart_actor(number, "importing torch", error)
+            else:
+                return result
+
+    def start(
+        self,
+        build_participant: ParticipantBuilder,
+        worker_groups: Sequence[Sequence[str]],
+        store: CheckpointStore,
+        checkpoint: Checkpoint | None = None,
+    ) -> list[StepResult]:
+        """Start one actor for each worker group, see `Executor.start`.
+
+        Actors of an earlier start that still answer are used again.
+
+        Raises:
+            UsageError: E610 if an actor does not start
+        """
+        self._run += 1
+        self._orders, self._reports, self._moved = {}, [], []
+        self._in_flight, self._delivered_early, self._replacements = {}, set(), {}
+        if checkpoint is not None:  # an actor works in the folder where Ray was started
+            checkpoint = replace(checkpoint, folder=checkpoint.folder.absolute())
+        worker_groups = split_by_data_location(worker_groups, self.cluster.machines())
+        build_participant, self._private_keys = split_private_keys(build_participant)
+        self.notice(f"starting {format_count(len(worker_groups), 'actor')}")
+        self._worker_arguments = ray.put(build_participant), ray.put(store)
+        numbers = self._assign_actors(worker_groups)
+        handles = {number: self._actors[number].actor for number in numbers}
+        moves = ray.put(ActorMoves(0, handles, dict(self._actor_numbers)))
+
+        def begin(group: Sequence[str]) -> Any:
+            number = self._actor_numbers[group[0]]
+            self._actors[number].known_version = 0
+            return self._actors[number].actor.begin.remote(
+                self._run, number, *self._list_arguments(group), list(group), moves, checkpoint
+            )
+
+        starting = {begin(group): group for group in worker_groups}
+        steps: dict[str, list[StepResult]] = {}  # by the first name of the group
+        deadline = time.monotonic() + ACTOR_TIMEOUT
+        while starting:
+            done, _ = ray.wait(
+                list(starting), num_returns=1, timeout=max(0.0, deadline - time.monotonic())
+            )
+            if not done:
+                raise UsageError(
+                    codes.PROCESS_DIED,
+                    f"{len(starting)} actors did not start in {ACTOR_TIMEOUT:.0f} s",
+                    fix="raise twins_per_actor",
+                )
+            group = starting.pop(done[0])
+            number = self._actor_numbers[group[0]]
+            try:
+                steps[group[0]] = self._get_first_steps(done[0], number, group)
+            except RayActorError as error:
+                self._restart_actor(number, "reading its studies", error)
+                starting[begin(group)] = group
+            self.notice(f"{len(steps)} of {len(worker_groups)} actors have read their studies")
+        first_steps = [step for group in worker_groups for step in steps[group[0]]]
+        self._unfinished = {step.name for step in first_steps if not step.done} - {CLOUD}
+        return first_steps
+
+    def stop(self) -> None:
+        """End the actors and the cluster, and remove its temporary files.
+
+        If this was interrupted, a second call ends them by force.
+        """
+        records, self._actors.actors, self._actor_numbers = self._actors.actors, {}, {}
+        self._watchdog.stop()
+        try:
+            with contextlib.suppress(Exception):
+                for record in records.values():
+                    ray.kill(record.actor)
+        finally:
+            self.cluster.stop()
+
+    def _assign_actors(self, worker_groups: Sequence[Sequence[str]]) -> list[int]:
+        """Assign an actor to each worker group, and return their numbers."""
+        numbers = self._actors.assign_workers(worker_groups, self._actor_numbers)
+        for number in numbers:
+            self._actors[number].deaths = 0  # of an earlier start
+        # the calls for news of an earlier start still wait
+        self._awaited = {ref: number for ref, number in self._awaited.items() if number in numbers}
+        self._actor_numbers = {
+            name: number
+            for group, number in zip(worker_groups, numbers, strict=True)
+            for name in group
+        }
+        return numbers
+
+    def _restart_actor(self, number: int, activity: str, error: RayError) -> None:
+        """Start an actor again that died before its first round.
+
+        Args:
+            activity: what it was doing, for the message
+            error: error of the call that it did not answer
+
+        Raises:
+            UsageError: E610 if it dies again and again, or if it is alive and gave no answer
+        """
+        names, record = self._list_names(number), self._actors[number]
+        again = isinstance(error, RayActorError) and record.deaths + 1 < MAX_START_ATTEMPTS
+        replacement = self._actors.restart_actor(names, record) if again else None
+        if replacement is None:
+            raise UsageError(
+                codes.PROCESS_DIED,
+                f"the process of {', '.join(names[:4])} died while {activity}"
+                + (f", {record.deaths + 1} times" if record.deaths else ""),
+                fix="free some memory, or raise twins_per_actor",
+            ) from error
+        self.notice(f"the process of {names[0]} died while {activity}: starting it again")
+        self._forget_actor(number, [])
+        self._actors.kill_actor(number)
+        self._actor_numbers |= dict.fromkeys(names, replacement)
+        self._moved += names
+
+    def _list_arguments(self, names: Sequence[str]) -> tuple[Any, ...]:
+        """Return builder, store and private keys for the actor of the participants `names`."""
+        keys = self._private_keys
+        return *self._worker_arguments, {name: keys[name] for name in names if name in keys}
+
+    def _list_names(self, number: int) -> list[str]:
+        """Return the participants in an actor, sorted."""
+        return sorted(name for name, actor in self._actor_numbers.items() if actor == number)
+
+    def _get_first_steps(self, ref: Any, number: int, names: Sequence[str]) -> list[StepResult]:
+        """Return the first steps of the participants in an actor.
+
+        Raises:
+            RayActorError: its process died
+            UsageError: E610, it gave no answer
+            P2pftlError: the data cannot be used; if they are missing, the error names the machine
+        """
+        try:
+            address = self._actors.locate(number).address
+            steps: list[StepResult] = get_actor_result(ref)
+        except RayActorError:
+            raise
+        except RayError as error:
+            cause = getattr(getattr(error, "cause", None), "client_exc", None)
+            if isinstance(cause, ScenarioError):  # a file of the scenario, while it was unpickled
+                problem = f"{cause.problem}, on the machine {address}"
+                raise ScenarioError(cause.code, problem, fix=cause.fix) from None
+            problem = f"the process of {', '.join(names[:4])} died while reading its studies"
+            raise UsageError(
+                codes.PROCESS_DIED, problem, fix="free some memory, or raise twins_per_actor"
+            ) from error
+        except P2pftlError as error:
+            if (
+                error.code not in (codes.DATA_NOT_FOUND, codes.PERMISSION_DENIED)
+                or len(self.cluster.machines()) == 1
+            ):
+                raise
+            fix = (
+                "every machine must see all images at the same path (synthetic CT: set P2PFTL_CACHE"
+                " to a shared folder); hospitals that each hold their own data use live mode"
+                " (docs/tutorials/three-hospitals.md)"
+            )
+            raise type(error)(
+                error.code, f"{error.problem} on the machine {address}", where=error.where, fix=fix
+            ) from None
+        return steps
+
+    def _forget_actor(self, number: int, names: Collection[str]) -> None:
+        """Drop everything that is expected from a dead actor.
+
+        Messages to its participants `names` are lost, and messages from them if they have not
+        arrived.
+        """
+        self._awaited = {ref: other for ref, other in self._awaited.items() if other != number}
+        self._orders.pop(number, None)
+        self._report_lost([key for key, receiver in self._in_flight.items() if receiver in names])
+        self._find_lost_messages({key for key in self._in_flight if key[0] in names})
+        self._delivered_early = {key for key in self._delivered_early if key[0] not in names}
+
+    def _find_lost_messages(self, message_ids: Collection[MessageId]) -> None:
+        """Report those messages as lost that have not arrived at the actors of their receivers."""
+        groups: dict[int, list[MessageId]] = {}
+        for envelope_id in sorted(message_ids):
+            number = self._actor_numbers.get(self._in_flight[envelope_id], -1)
+            groups.setdefault(number, []).append(envelope_id)
+        for number, group in groups.items():
+            try:
+                ref = self._actors[number].actor.find_received.remote(group)
+                received = set(ray.get(ref, timeout=ANSWER_TIMEOUT))
+            except (KeyError, RayError):  # dead too, as its next news will show
+                received = set()
+            self._report_lost([key for key in group if key not in received])
+
+    def _report_lost(self, message_ids: Iterable[MessageId]) -> None:
+        for envelope_id in message_ids:
+            receiver = self._in_flight.pop(envelope_id)
+            self._reports.append(MessageDelivered(receiver, envelope_id, lost=True))
 
     # ------------------------------------------------------------------ running
 
@@ -292,3 +566,11 @@ def _translate_death() -> Iterator[None]:
         raise CheckpointError(
             codes.PROCESS_DIED, "a process died while the run was saved"
         ) from error
+
+
+def get_actor_result(ref: Any, timeout: float | None = None) -> Any:
+    """Return the result of a call, or raise the error that it returned."""
+    result = ray.get(ref, timeout=timeout)
+    if isinstance(result, ActorFailure):
+        raise result.error
+    return result
